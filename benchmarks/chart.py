@@ -1,7 +1,5 @@
 """Draw comparisons as an SVG bar chart of speed ratios on a logarithmic scale."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Sequence
 from html import escape

@@ -7,8 +7,6 @@ A comparison is left out if the other system is not installed. The script then f
 the manual's chart with an incomplete one.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

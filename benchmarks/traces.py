@@ -9,8 +9,6 @@ Google's 2011 cluster trace (github.com/google/cluster-data), made for the paper
 Multiple Usage Prediction for Energy-Efficient Cloud Data Centers". Each series is the sum of one job's tasks.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

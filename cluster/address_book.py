@@ -26,8 +26,6 @@ After each event, the caller must apply `take_changes` and store the affected pe
 a container.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address, ip_network

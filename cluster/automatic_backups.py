@@ -1,7 +1,5 @@
 """The decisions of the backups that a volume gets without a schedule of its own: their times, space and expiry."""
 
-from __future__ import annotations
-
 import enum
 import zlib
 from collections.abc import Sequence

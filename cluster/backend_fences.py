@@ -7,8 +7,6 @@ for its service. Addresses are too scarce for that, so the firewall blocks the u
 The caller must store `state` durably before an instance starts, because the other nodes' routes outlast a reboot.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from typing import NamedTuple
 

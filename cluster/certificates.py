@@ -4,8 +4,6 @@ Let's Encrypt allows an account five failed validations per host name in an hour
 suspends a name after about 1,000 consecutive failures.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ enough. Targets are chosen by rendezvous hashing, so nodes that need the same it
 never removes a copy.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 from collections.abc import Collection, Iterable

@@ -1,7 +1,5 @@
 """Describe the segments of the job archive, and decide which to merge and which to delete. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

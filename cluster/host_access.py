@@ -7,8 +7,6 @@ A target can be outdated. An account's packets therefore leave with the *gateway
 receiver fences that address as it does the containers of the pool. The packets of root have the host's own address.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ A host is a machine with a disk, keys and containers. A home is a ledger of jobs
 host holds the home, and gossips under the failed host's name. A member's gossip state therefore describes the home.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

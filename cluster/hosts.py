@@ -8,8 +8,6 @@ hosts that run the previous release and hosts that are off. Only a host's own ru
 gossip and failover agents cannot. A final removal is never undone, but a new host can take the name.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import NamedTuple

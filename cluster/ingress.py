@@ -1,7 +1,5 @@
 """The decisions of the ingress: which service gets a request, who may use a host name, and who gets certificates."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ and repeats the current step, so every step must be safe to repeat. After a fail
 that undo or clean up still run.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Iterable, Sequence
 from itertools import pairwise

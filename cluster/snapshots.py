@@ -4,8 +4,6 @@ There is no coordinator. Each host publishes its `Holding`, and all hosts derive
 Both sides of a network partition can take a snapshot, which is harmless.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import Annotated, NamedTuple
 

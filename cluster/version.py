@@ -8,8 +8,6 @@ One host proposes the rise, and asks every host for its consent first. Gossip al
 an agent that has just stopped, and because a hold may not have reached the proposer yet.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The decisions of volume backups: when one is due, which ones are retained, and whether a volume is protected."""
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Collection, Mapping, Sequence

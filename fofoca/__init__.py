@@ -10,8 +10,6 @@ This package imports no other package of the repository, because it is also dist
 on first use, because every command imports the package for its transport.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

@@ -1,7 +1,5 @@
 """`python -m fofoca login|logout|whoami`, for the client-only distribution, which has no `fofoca` command."""
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

@@ -4,8 +4,6 @@
 defines how a request is sent. This module imports nothing slow, because every command loads it.
 """
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar

@@ -5,8 +5,6 @@ Only the entries of `--sync` are exact, which means that they keep their modes a
 Memory use does not depend on the size of the files. Clients and agents both use this module. All functions block.
 """
 
-from __future__ import annotations
-
 import fnmatch
 import hashlib
 import io

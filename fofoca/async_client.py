@@ -1,7 +1,5 @@
 """The asynchronous client, for asyncio and trio."""
 
-from __future__ import annotations
-
 import codecs
 import os
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence

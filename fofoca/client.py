@@ -1,7 +1,5 @@
 """The blocking client."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import time

@@ -1,7 +1,5 @@
 """Guess which programs and local files a command uses. The command of `sh -c` is split as a shell would split it."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Parse the text syntax of secrets and configs, and read their content from files and variables."""
 
-from __future__ import annotations
-
 import base64
 import os
 import sys

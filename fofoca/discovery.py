@@ -1,7 +1,5 @@
 """Select a cluster, its addresses and the token, by the same rules for the command line and the library."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A build is an ordinary job of the user, which is named after a hash of its input
 later jobs list as an upload. The job history and the file store are therefore the cache, and no node runs special code.
 """
 
-from __future__ import annotations
-
 import codecs
 import hashlib
 import json

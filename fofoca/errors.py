@@ -23,8 +23,6 @@ ClientError
     └── PythonMismatch    the task's Python version differs from the client's
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 

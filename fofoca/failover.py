@@ -5,8 +5,6 @@ therefore repeats the request with the same idempotency key for the same home no
 or in a highly available cluster to the failover node that has taken over that home node's ledger.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import threading

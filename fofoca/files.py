@@ -1,7 +1,5 @@
 """Upload a job's input files, and download its artifacts. All functions block, and stream the data."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Match paths against ignore files. Only the tracked files and the global settings need Git itself."""
 
-from __future__ import annotations
-
 import codecs
 import fnmatch
 import os

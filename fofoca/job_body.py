@@ -1,7 +1,5 @@
 """Convert a command and keyword arguments into the body of POST /v1/jobs."""
 
-from __future__ import annotations
-
 import base64
 import json
 import operator

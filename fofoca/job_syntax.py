@@ -1,7 +1,5 @@
 """Parse dependencies, resource counts, signals and mail types, using Slurm's notation where it exists."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Sequence
 from typing import Any

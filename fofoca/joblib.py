@@ -6,8 +6,6 @@ with joblib.parallel_config(backend="fofoca", cpu=1, memory="1G"):
     joblib.Parallel()(joblib.delayed(f)(n) for n in range(100))
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any

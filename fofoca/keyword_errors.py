@@ -1,7 +1,5 @@
 """Rewrite error messages that name API fields or command-line options, so that they name keyword arguments."""
 
-from __future__ import annotations
-
 import re
 
 from fofoca.errors import ApiProblem

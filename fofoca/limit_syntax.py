@@ -1,7 +1,5 @@
 """Parse disk rate limits and rlimits, as written in command options and in the configuration."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fofoca.errors import InvalidArgument

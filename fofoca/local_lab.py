@@ -1,7 +1,5 @@
 """Find the record of the current user's lab, the test cluster that `fofoca lab up` starts on this machine."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -3,8 +3,6 @@
 Every command loads this module, so it imports other modules only on use.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Check a token and store it as a named login, for `fofoca login` and `python -m fofoca login`."""
 
-from __future__ import annotations
-
 import os
 import sys
 

@@ -1,7 +1,5 @@
 """Read and write the named clusters that `fofoca login` stores in ~/.config/fofoca/clusters.json."""
 
-from __future__ import annotations
-
 import json
 import os
 from typing import NamedTuple

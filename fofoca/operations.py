@@ -1,7 +1,5 @@
 """The operations of `Client` and `AsyncClient`, written once as generators of I/O steps (see `steps.py`)."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

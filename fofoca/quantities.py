@@ -4,8 +4,6 @@ Size units are powers of 1024, with or without the `i`: `64M` and `64Mi` are bot
 fractions instead of floats, so rounding never makes the reserved amount differ from the amount that the user wrote.
 """
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Identify the members in an array of gangs. Users write ELEMENT/RANK, and the API combines both in one index."""
 
-from __future__ import annotations
-
 from fofoca.documents import JobDocument
 
 RANK_STRIDE = 10**10

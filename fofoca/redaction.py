@@ -1,7 +1,5 @@
 """Keep tokens and overlong values out of error messages."""
 
-from __future__ import annotations
-
 import re
 
 TOKEN_PREFIX = "fof1"  # noqa: S105 (the prefix of every token, not a secret)

@@ -1,7 +1,5 @@
 """Read the packages of `pip=` from a list, a requirements file or a pyproject.toml."""
 
-from __future__ import annotations
-
 import codecs
 import os
 import re

@@ -1,7 +1,5 @@
 """Choose local names for a task's files, on systems that forbid some names or treat different ones as equal."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

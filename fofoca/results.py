@@ -1,7 +1,5 @@
 """The typed results of the client's methods. `raw` has the complete document of the HTTP API."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import Generic, Self, TypeVar

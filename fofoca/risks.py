@@ -1,7 +1,5 @@
 """The risks of a wrong or lost result that the client detects itself. scheduler/model/risk.py lists all codes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import NamedTuple

@@ -4,8 +4,6 @@ An operation is a generator that yields steps and receives their results. It per
 `AsyncClient` share all request logic, and tests run it in virtual time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from typing import Any, NamedTuple, TypeVar
 

@@ -1,7 +1,5 @@
 """Describe the submitting process to a local node, which decides where a command without an image runs."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any

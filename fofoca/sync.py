@@ -4,8 +4,6 @@ A cache file for each directory lists the archives that were sent before. A late
 of the changed files on top.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -1,7 +1,5 @@
 """The record of earlier transfers of `--sync`, one file for each directory."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import math

@@ -1,7 +1,5 @@
 """Describe at submission how a job in a copy can differ from a local run, apart from the files that the copy omits."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Mapping, Sequence

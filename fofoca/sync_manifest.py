@@ -4,8 +4,6 @@ The client uploads it and declares it as an artifact. The node then adds the fil
 The manifest returns as their first entry, so a download on any machine can tell whether a local file has changed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import posixpath

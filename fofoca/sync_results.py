@@ -1,7 +1,5 @@
 """Merge the results of `--sync` into the user's directory without losing data. All functions block."""
 
-from __future__ import annotations
-
 import itertools
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Select the files of a copy for `--sync`, and find the undecided ones. All functions block, and raise OSError."""
 
-from __future__ import annotations
-
 import os
 import re
 import stat

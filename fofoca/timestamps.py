@@ -3,8 +3,6 @@
 Times are in the local time zone. All forms of sbatch's `--begin` and sacct's `--starttime` are supported.
 """
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from datetime import datetime, timedelta

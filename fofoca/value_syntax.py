@@ -1,7 +1,5 @@
 """Parse the text syntax of ports, mounts and similar options into API values. The parsers raise InvalidArgument."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fofoca.errors import InvalidArgument

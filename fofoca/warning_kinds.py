@@ -4,8 +4,6 @@ A warning reports a delay, a cost or advice, and is created by the function for 
 or lost, do the right thing, or refuse as in `risks.py`. `scheduler/model/job_warning.py` is the same for the agent.
 """
 
-from __future__ import annotations
-
 from typing import NewType
 
 WarningText = NewType("WarningText", str)

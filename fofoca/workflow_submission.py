@@ -1,7 +1,5 @@
 """Submit a workflow from Python, and build the package environments of its steps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

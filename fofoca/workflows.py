@@ -4,8 +4,6 @@ A workflow file is TOML with one `[jobs.NAME]` table per step and an optional `[
 `command`, `needs`, `pip` and the options of `fofoca submit`.
 """
 
-from __future__ import annotations
-
 import os
 import tomllib
 from collections.abc import Mapping

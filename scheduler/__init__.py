@@ -12,8 +12,6 @@ Start with `scheduler.py`, which dispatches every event and message, and with th
 The public names are imported lazily, so that a program which needs one submodule loads only that submodule.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

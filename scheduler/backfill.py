@@ -1,7 +1,5 @@
 """A compatibility alias for `sim.replay.backfill`. The released manual imports `Easy` from this module."""
 
-from __future__ import annotations
-
 from importlib import import_module
 
 

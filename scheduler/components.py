@@ -3,8 +3,6 @@
 This module only wires up dependencies. `scheduler/scheduler.py` dispatches events and messages to the components.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

@@ -1,7 +1,5 @@
 """Pass changes of the cluster's members and hosts to the roles and controllers of this node, in a fixed order."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

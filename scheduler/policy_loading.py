@@ -4,8 +4,6 @@ Pass only a name from the agent's own configuration or from an explicit argument
 request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from importlib import import_module
 from importlib.machinery import PathFinder

@@ -4,8 +4,6 @@ The agent computes the new ciphertexts, because the scheduler has no keys. Equal
 nodes, so specifications that were equal stay equal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import TypeVar
 

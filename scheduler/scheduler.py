@@ -11,8 +11,6 @@ The scheduler is deterministic and performs no I/O. Time is an argument, and ran
 raises an exception leaves the state unchanged.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from copy import copy

@@ -5,8 +5,6 @@ bounded number of jobs and tasks. Command arguments, environments and secrets ar
 need them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 

@@ -3,8 +3,6 @@
 This module is here because both `node` and `sim` read such files, and neither may import the other.
 """
 
-from __future__ import annotations
-
 import codecs
 import re
 from itertools import accumulate

@@ -5,8 +5,6 @@ arbiter stores the first proposal and returns the stored entry, so concurrent cl
 unreachable, the claimant decides alone. The newer entry then wins when the registries are merged.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 

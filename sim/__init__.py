@@ -15,8 +15,6 @@ that it uses. Invalid arguments and unreadable files raise `SimulationError`.
 `kernel.py` provides the virtual clock and the seeded random streams, and `network.py` provides the simulated network.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

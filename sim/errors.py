@@ -3,8 +3,6 @@
 Each message identifies the input, its value and the values that are accepted. Internal bugs do not use these classes.
 """
 
-from __future__ import annotations
-
 
 class SimulationError(Exception):
     """Base class for errors in the caller's input.

@@ -4,8 +4,6 @@ This module handles only the structure of the documents. The readers for Slurm j
 resulting columns. The formats are defined by Slurm's OpenAPI data parsers and by the Kubernetes core/v1 API.
 """
 
-from __future__ import annotations
-
 import csv
 import io
 import re

@@ -16,8 +16,6 @@ Events with the same timestamp run in the order in which they were scheduled. A 
 and the stream's ID, so adding a consumer of randomness does not change the values that other consumers draw.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import math

@@ -16,8 +16,6 @@ direction stalls it. Reachability is checked when a payload is sent and again wh
 payloads in flight. Each sender has its own random stream, which is derived from its name.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A base class for records of the Python API that were released as named tuples and have gained fields since."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterator
 from typing import Any, ClassVar, Self

@@ -5,8 +5,6 @@ names may appear in any order and letter case, with quotes, or with different pu
 each format interprets the values.
 """
 
-from __future__ import annotations
-
 import csv
 import re
 import unicodedata

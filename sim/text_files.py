@@ -4,8 +4,6 @@ This module detects the encoding and compression of a file, and limits how much 
 decoded lines. Guesses, such as the use of a legacy code page, are recorded in `Findings`.
 """
 
-from __future__ import annotations
-
 import codecs
 import io
 import os

@@ -5,8 +5,6 @@ decimal comma determines the notation of all numbers in a file, so the parser ra
 the file again.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from contextlib import suppress

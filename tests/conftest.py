@@ -1,7 +1,5 @@
 """Shared test setup: Hypothesis profiles, a BusyBox image, the supervisor and an LXC runtime."""
 
-from __future__ import annotations
-
 import compileall
 import gc
 import os

@@ -4,8 +4,6 @@
 library, so it also runs without the virtual environment.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import re

@@ -1,7 +1,5 @@
 """Print each failure when it happens, so that a run that is still going or was killed shows its cause."""
 
-from __future__ import annotations
-
 import pytest
 
 EXCERPT_CHARACTERS = 3000

@@ -1,7 +1,5 @@
 """Print how long each test file took."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """Batch tasks that exhaust a node with 400M of memory and a memory ratio of 2, and the services beside them."""
 
-from __future__ import annotations
-
 SMALL = ("--image", "busybox", "--cpu", "100m", "--stop-grace", "0")
 CACHE = "mkfifo /tmp/unread; exec dd if=/dev/zero bs=48M count=1 1<>/tmp/unread"
 SERVICES = {

@@ -6,8 +6,6 @@ This file uses only the standard library, so that it can be piped into a lab nod
 each kind of state to a list of lines. The lines omit counters, timers and IDs, which change without anyone's action.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

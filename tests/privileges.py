@@ -4,8 +4,6 @@ The marker `root` needs the privileges of a real host, and `root(confined=True)`
 Docker container. Both make a test long. A quick test uses `needs_root_account`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Helpers for tests that compare Fofoca's output with the recorded output of a real program."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Repeat a command that was refused because of a risk."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 

@@ -1,7 +1,5 @@
 """Build Fofoca's C programs with AddressSanitizer (ASan) and UndefinedBehaviorSanitizer (UBSan)."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A skipped test checks nothing, and a missing package can skip hundreds of tests 
 any other skip therefore fails the run. Prefer adding the package to tools/prepare-host to adding an entry here.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from typing import NamedTuple

@@ -4,8 +4,6 @@
 a reused container, or returns the tasks. Services, sites and schedules submit ordinary jobs.
 """
 
-from __future__ import annotations
-
 from typing import Any, NamedTuple
 
 from scheduler.model.task_range import ARRAY_TASKS_MIN, LONG_RUNNING_S

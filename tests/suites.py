@@ -3,8 +3,6 @@
 Each entry is the start of a test's ID, relative to `tests/`: a directory, a file, or `file::test`.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

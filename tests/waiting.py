@@ -1,7 +1,5 @@
 """How tests wait. A test polls for a condition, and a task waits for a gate that the test opens."""
 
-from __future__ import annotations
-
 import inspect
 import os
 import time

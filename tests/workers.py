@@ -1,7 +1,5 @@
 """Distribute test files over pytest-xdist's workers."""
 
-from __future__ import annotations
-
 import os
 
 from xdist.scheduler import LoadFileScheduling

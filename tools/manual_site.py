@@ -1,7 +1,5 @@
 """The MkDocs hook of the manual. `make docs` also runs this file, to fetch the scripts that an offline site needs."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import shutil

@@ -4,8 +4,6 @@ mypy accepts any key in both, because a `TypedDict` may have more keys than it d
 field in this way would silently receive the default.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from mypy.errorcodes import TYPEDDICT_ITEM

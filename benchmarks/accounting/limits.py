@@ -5,8 +5,6 @@ are users, so the limit blocks every pending job. The run without the limit has 
 start the same number of jobs. The target is a ratio of at most 1.5.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import os

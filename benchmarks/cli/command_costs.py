@@ -1,7 +1,5 @@
 """The part of start.py that runs as the temporary account. It prints the commands' CPU times as JSON."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

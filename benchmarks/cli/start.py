@@ -9,8 +9,6 @@ A temporary account runs the agent's commands in a one-node lab, so the script r
 - plain: the same script without the launcher
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -16,8 +16,6 @@ A full run takes about four minutes and has three parts:
 The benchmark cleans up after itself. It exits with status 1 if a target is missed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -11,8 +11,6 @@ user, while health checks measure the pauses. The agent's CPU time during a chec
 Requires root and LXC. The default size takes 10 to 20 minutes, 2 GiB of memory and 1 GiB of disk space.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 import sqlite3

@@ -15,8 +15,6 @@ available, and their memory is included.
 Requires root, LXC, and Debian's php-fpm, nginx-light and mmdebstrap. The benchmark cleans up after itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import http.client

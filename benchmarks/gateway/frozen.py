@@ -19,8 +19,6 @@ To run it on an emulated host, which cannot download packages, build the image f
     DENSITY_ROOTFS=/root/php.tar /usr/lib/fofoca/bin/python3 -m benchmarks.gateway.frozen
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -9,8 +9,6 @@
 - `at-once` requests COUNT sites concurrently, across all gateways in FOFOCA_DOORS.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

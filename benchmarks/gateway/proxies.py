@@ -7,8 +7,6 @@ which is always awake. nginx and HAProxy are plain reverse proxies with keep-ali
 client is a plain socket.
 """
 
-from __future__ import annotations
-
 import argparse
 import shutil
 import socket

@@ -7,8 +7,6 @@ with `POST /v1/sites?asleep=1`, as a hosting platform would for its customers. I
 sites are loaded from disk, and measures the agent while it is idle.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

@@ -14,8 +14,6 @@ its handlers. The agents run in a private network namespace. Requires root and n
 installed (Debian's `serf`).
 """
 
-from __future__ import annotations
-
 import argparse
 import base64
 import json

@@ -1,7 +1,5 @@
 """Extrapolate measurements to larger clusters by curve fitting, and compare the results with their targets."""
 
-from __future__ import annotations
-
 import math
 import statistics
 import sys

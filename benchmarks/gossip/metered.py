@@ -1,7 +1,5 @@
 """Measure the CPU time of simulated gossip state machines and of real datagrams, for `scale.py`."""
 
-from __future__ import annotations
-
 import socket
 import time
 from collections.abc import Callable

@@ -8,8 +8,6 @@ The other nodes see only the homes and the leader, so memory grows linearly inst
 is still that of the full cluster.
 """
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -20,8 +20,6 @@ The baseline, at the smallest size, has no cluster-wide rate limit and gossips a
 significant change. Its cost grows with the number of nodes.
 """
 
-from __future__ import annotations
-
 import argparse
 import copy
 import gc

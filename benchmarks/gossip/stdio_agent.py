@@ -14,8 +14,6 @@ The KEY argument is 32 base64-encoded bytes. Both a down agent (its host refused
 one are reported as dead. A down agent that later fails is reported only once.
 """
 
-from __future__ import annotations
-
 import base64
 import logging
 import os

@@ -15,8 +15,6 @@ to whole ones. With "CPU pods x4", each pod without GPUs arrives four times.
 A decision is what a home does for a new task: choose a node, find the runners-up, and claim the capacity.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

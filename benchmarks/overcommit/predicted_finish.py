@@ -9,8 +9,6 @@ histories at ratio 1 alone. The target is an error of at most 15%. Other program
 Requires root, LXC and busybox-static.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -11,8 +11,6 @@ The output shows the committed and used CPU of both at each step, their differen
 `--minutes 2 --hours 1` for a short run. Requires root, LXC, busybox-static and gcc.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

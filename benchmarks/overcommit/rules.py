@@ -13,8 +13,6 @@ tasks.
 capacity. An oracle that has every task's future usage gives the upper bound for any rule without risk.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import random

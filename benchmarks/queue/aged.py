@@ -12,8 +12,6 @@ failure of its host until another node has cancelled a job. The export reads the
 which is nearly all of the `--complete` jobs in the larger one.
 """
 
-from __future__ import annotations
-
 import argparse
 import sqlite3
 import statistics

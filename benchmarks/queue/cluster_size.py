@@ -14,8 +14,6 @@ The last three are repeated, and the output shows their medians. The targets app
 agent needs about 40 MB of memory.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

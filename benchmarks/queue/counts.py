@@ -3,8 +3,6 @@
 Requires `perf` (from linux-perf) and Linux 6.3.
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

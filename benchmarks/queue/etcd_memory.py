@@ -7,8 +7,6 @@ commit has 78 rows and 57 KB, as measured for such an array. The rows are overwr
 the member's anonymous memory, which excludes the pages of its database file that the kernel can reclaim.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import secrets

@@ -1,7 +1,5 @@
 """Performance goals that compare a measurement with a target or with another system's result from the same run."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 

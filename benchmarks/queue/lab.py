@@ -1,7 +1,5 @@
 """Start a dedicated lab for benchmarks, and call its API with a low-overhead client."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

@@ -6,8 +6,6 @@ Twelve real schedulers run in virtual time. The classes are jobs with only a tas
 (rigid), and jobs with one task (serial). Utilization is measured while jobs arrive, after a warm-up.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import re

@@ -14,8 +14,6 @@ so background load affects both equally.
 The output also shows the disk's sync latency. An etcd commit needs a sync on two hosts.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -6,8 +6,6 @@ Three nodes run /bin/true as plain processes. A warm-up array of a tenth of the 
 Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 
 from lab import HA_NODES, agents, lab

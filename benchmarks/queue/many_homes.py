@@ -17,8 +17,6 @@ A row takes about one CPU minute for 3,000 jobs and ten for the whole trace. `--
 benchmarks/traces.py for where to put the trace.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import platform

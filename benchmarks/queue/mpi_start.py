@@ -9,8 +9,6 @@ of each job is not timed.
 Requires root, Debian's libopenmpi-dev and, for the comparison, slurm-wlm and munge.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import statistics

@@ -7,8 +7,6 @@ those of the queue. Both runs have the same nodes and jobs. With --overlap, each
 next one.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

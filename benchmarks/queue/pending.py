@@ -11,8 +11,6 @@ jobs, and the CPU time of each event, which includes at most one pass, is record
 default garbage collector settings and with the agents' settings, because a collection blocks all responses.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import json

@@ -18,8 +18,6 @@ whenever a pod fits nowhere. It also includes the CPU allocated at the first rej
 rates of both sides are measured on the same sequence, from empty nodes to far beyond the first rejection.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import json

@@ -12,8 +12,6 @@ start of each program, and then to the response.
 Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import re

@@ -10,8 +10,6 @@ network, and are compared with `lxc-execute` of the same configuration, includin
 The systems alternate where possible, so that background load affects them equally. Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import shutil

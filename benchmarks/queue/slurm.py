@@ -5,8 +5,6 @@ started are stopped. Requires root and Debian's slurm-wlm and munge. The C API b
 gcc.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -12,8 +12,6 @@ There are two baselines. The first is a single home, whose view includes all pla
 uncoordinated homes without messages. Each picks the best fit in its last view and tries the next node after a refusal.
 """
 
-from __future__ import annotations
-
 import argparse
 import csv
 import heapq

@@ -9,8 +9,6 @@ Each system has three nodes, and they run one after the other. Fofoca is highly 
 under a temporary unprivileged account. Requires root.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -17,8 +17,6 @@ Slurm receives held jobs sequentially through slurm_submit_batch_job. It saves i
 response. It requires slurm-wlm, munge and libslurm-dev.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -1,7 +1,5 @@
 """Generate a job archive without running its jobs, with the code that an agent uses to write and merge segments."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from contextlib import closing

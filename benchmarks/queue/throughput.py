@@ -30,8 +30,6 @@ task (see counts.py), which slows the agents down.
 Requires root. Slurm requires slurm-wlm and munge.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

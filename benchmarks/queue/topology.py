@@ -6,8 +6,6 @@ The cluster has 32 real schedulers on four switches, in virtual time. Every rule
 whole nodes for ten minutes on average. The baseline's nodes have no `switch` label.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from statistics import mean

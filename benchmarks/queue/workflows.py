@@ -18,8 +18,6 @@ short jobs, and has no containers. The CPU times include idle work during the ru
 Requires root. Slurm requires slurm-wlm and munge.
 """
 
-from __future__ import annotations
-
 import argparse
 import ctypes
 import json

@@ -7,8 +7,6 @@ the output shows medians. `--beside` adds the agents of other checkouts, which r
 libraries.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -11,8 +11,6 @@ deletion slows the next step on some file systems.
 Requires root, LXC, busybox, restic, and free space of five times the volume's size.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -23,8 +23,6 @@ Requires root, LXC, busybox and a C compiler. Runtimes that are not installed ar
 cleans up after itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import contextlib
 import json

@@ -8,8 +8,6 @@ takes a unique number, runs one container, and returns the milliseconds from the
 and until the spawned command exits. It is thread-safe.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

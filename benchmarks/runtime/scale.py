@@ -12,8 +12,6 @@ and quartiles over the rounds, and the ratio is computed per round.
 Requires root, LXC and busybox. The benchmark cleans up after itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -12,8 +12,6 @@ returns.
 Requires root, LXC and busybox. The benchmark cleans up after itself.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -9,8 +9,6 @@ finally the idle agents are sampled. `compare.py` runs the same test against oth
 Requires root, LXC, busybox and a C compiler. The benchmark starts a lab and removes it afterwards.
 """
 
-from __future__ import annotations
-
 import argparse
 import http.client
 import json

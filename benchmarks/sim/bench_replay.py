@@ -11,8 +11,6 @@ only results from the same run.
 jobs, and Fofoca's rows show the speedup in CPU time.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ Every policy is checked with user estimates and with exact run times, on the pub
 synthetic workloads of several sizes. The exit status is 1 if any start time differs.
 """
 
-from __future__ import annotations
-
 import argparse
 import subprocess
 import sys

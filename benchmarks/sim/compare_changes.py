@@ -9,8 +9,6 @@ partition is a verdict. The exit code is 1 if the agents' mean wait moves in the
 `time` runs the command on the 236 nodes of `site_week.py`, with 25,000 jobs a week.
 """
 
-from __future__ import annotations
-
 import argparse
 import resource
 import subprocess

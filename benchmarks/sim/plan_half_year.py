@@ -7,8 +7,6 @@ planner is not told. Only the plan is measured. Its memory is the highest sum of
 processes, so that a shared page counts once.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -7,8 +7,6 @@ docs/reference/benchmarks.md, and the logs in sites/workloads.py. A first run ta
 Use a new label after changing the planner, and delete the cache after changing the sites.
 """
 
-from __future__ import annotations
-
 import argparse
 import sys
 from collections import defaultdict

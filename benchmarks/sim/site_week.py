@@ -9,8 +9,6 @@ demand to capacity.
 `waits` in the output is a digest of all results. A pure optimization must not change it.
 """
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import json

@@ -8,8 +8,6 @@ times. Both are scored for the submitted job, and separately for all jobs that w
 The logs are from the Parallel Workloads Archive (see benchmarks/traces.py). Fit constants only with --tuning.
 """
 
-from __future__ import annotations
-
 import argparse
 import random
 from collections import defaultdict, deque

@@ -7,8 +7,6 @@ every job. The figures are CPU times. They include work that a real agent does i
 collection, which would charge all agents' objects to one of them. The run fails if a job is lost or runs twice.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

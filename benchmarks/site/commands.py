@@ -13,8 +13,6 @@ Fofoca's servers are all agents and etcd members. Slurm's are slurmctld, slurmdb
 has its median.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

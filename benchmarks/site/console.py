@@ -9,8 +9,6 @@ two seconds in both periods, because events make some pages refresh sooner and o
 The expected starts are computed in bursts, minutes apart. Use `--seconds 600` to include their mean cost.
 """
 
-from __future__ import annotations
-
 import argparse
 import io
 import os

@@ -7,8 +7,6 @@ is listed separately. Use a multiple of 60 seconds, which covers whole periods o
 and etcd.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import subprocess

@@ -10,8 +10,6 @@ background work. The figures include the simulated network and disks, so compare
 A shared machine's speed can drift by more than the jobs cost, so all CPU times are scaled to the first period's speed.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import resource

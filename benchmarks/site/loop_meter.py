@@ -1,7 +1,5 @@
 """Measure the CPU time of simulated agents, and the pauses of their event loops."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,7 +1,5 @@
 """The reference site: its hosts, partitions, users and jobs."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from functools import cache

@@ -13,8 +13,6 @@ costs one small frame at any cluster size.
                                              <-   Records(records, more)
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Final
 

@@ -4,8 +4,6 @@ The defaults suit a local network of up to a few thousand nodes. `memberlist_lik
 with HashiCorp memberlist's LAN profile, for comparisons on the same seeds.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from dataclasses import dataclass, fields

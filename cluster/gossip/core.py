@@ -8,8 +8,6 @@ next timer postpones all deadlines by that lag. A node that was paused for ten s
 remaining time, and reads the queued packets before it declares a failure.
 """
 
-from __future__ import annotations
-
 import heapq
 import math
 import random

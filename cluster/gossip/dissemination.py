@@ -7,8 +7,6 @@ It follows SWIM's piggyback queue and memberlist's transmit-limited queue: the l
 one replaces an older one. In addition, Fofoca never sends a rumour to a peer that is known to have it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from typing import Final
 

@@ -4,8 +4,6 @@ The driver carries out `SendDatagram`, `OpenStream` and `StreamReply`, persists 
 rest.
 """
 
-from __future__ import annotations
-
 from typing import TypeAlias
 
 import msgspec

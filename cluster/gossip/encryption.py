@@ -18,8 +18,6 @@ Packet layout, with sizes in bytes:
     16  tag
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 from collections import OrderedDict

@@ -3,8 +3,6 @@
 A call that raises one of them has changed nothing.
 """
 
-from __future__ import annotations
-
 
 class ClusterError(Exception):
     """Base class of the gossip layer's errors. The message is suitable for users."""

@@ -5,8 +5,6 @@ A node can thus check its name before it announces itself. The first query is an
 module is pure.
 """
 
-from __future__ import annotations
-
 import random
 
 from cluster.gossip import wire

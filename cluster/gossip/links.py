@@ -4,8 +4,6 @@ If only an indirect probe reaches a member, this node pings it in every probe in
 healthy cluster therefore sends no additional packets. The results are only reported, and never change a member's state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Final, Literal

@@ -5,8 +5,6 @@ not handle packets or gather evidence. It follows SWIM's suspicion mechanism and
 to Fofoca.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Final
 

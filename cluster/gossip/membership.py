@@ -7,8 +7,6 @@ This follows SWIM (Das, Gupta, Motivala 2002). Fofoca adds the boot epoch and th
 to packets, timers or probes.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import random

@@ -7,8 +7,6 @@ It follows SWIM (round-robin order, indirect probes) and Lifeguard (nacks, local
 refusals, and the TCP probe as evidence that a host still accepts connections.
 """
 
-from __future__ import annotations
-
 from typing import Final
 
 from cluster.gossip import wire

@@ -10,8 +10,6 @@ simulators drive the same object.
     # Wake up at gossip.next_timer() and call gossip.handle_timer(now).
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Final

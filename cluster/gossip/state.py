@@ -7,8 +7,6 @@ and a newer boot replaces all of its state. A deleted key stays as a tombstone u
 This module has no access to membership, packets or timers.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 from operator import xor

@@ -4,8 +4,6 @@ This follows Lifeguard (Dadgar, Phillips, Currey 2018, sections IV.A to IV.C). F
 whose host still accepts connections. The caller passes in all times, and the module has no access to probes or packets.
 """
 
-from __future__ import annotations
-
 import math
 
 from cluster.gossip.config import GossipConfig

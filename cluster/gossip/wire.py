@@ -8,8 +8,6 @@ Messages are encoded once and concatenated as bytes, because the same rumour goe
 message handling are in other modules.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Annotated, Final, TypeAlias

@@ -5,8 +5,6 @@ so a retry or another sender needs only the `Delivery` record. A sender that fai
 causes a duplicate, never a loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple
 

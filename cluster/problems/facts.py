@@ -1,7 +1,5 @@
 """The facts from which the problems are derived. All defaults describe a healthy cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Literal
 

@@ -1,7 +1,5 @@
 """The kinds of problems, their severities, and who may see them."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable
 

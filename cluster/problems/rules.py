@@ -4,8 +4,6 @@ Regular users see the subject, text and instruction of the cluster's problems, s
 or another user's name. Error messages belong in `cause`.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import chain

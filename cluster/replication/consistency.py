@@ -1,7 +1,5 @@
 """Find the etcd member whose data differs from that of the others, for example because of a faulty disk."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Measure how long conditions have held."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 

@@ -7,8 +7,6 @@ has forgotten a node that left. The ledger of a removed host needs one only whil
 etcd's lock decides which node gets a ledger. Nodes try one after another only to avoid useless attempts.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Create the cluster's etcd, recover it from a loss of quorum, and retire one of its hosts."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 

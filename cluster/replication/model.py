@@ -3,8 +3,6 @@
 A member's identity is its ID in etcd, which is stored on the host's disk. Names and addresses can change.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Mapping
 

@@ -8,8 +8,6 @@ because every vote counts then. A healthy old member is removed afterwards. No s
 no step is taken without a quorum.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import TypeAlias

@@ -4,8 +4,6 @@ The agent on the etcd leader's host runs the reconciler. Each round compares the
 change. etcd performs the change through its own log, so a reconciler without a quorum cannot change anything.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from typing import TypeAlias
 

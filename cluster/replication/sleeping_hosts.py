@@ -4,8 +4,6 @@ A member never sleeps. Its host first becomes ineligible, so that the reconciler
 rebooted, but only while all other members are healthy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 
 from cluster.replication.planner import MEMBERS

@@ -4,8 +4,6 @@ A member's data is discarded only after a quorum has confirmed that etcd removed
 left its etcd. A broken member therefore keeps its data while that data may be needed for a recovery.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 

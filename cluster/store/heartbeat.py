@@ -8,8 +8,6 @@ a heartbeat has never been compared with etcd, so it may have the only copy of a
 `horizon_s` must be well below the shortest life of a tombstone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from cluster.store.quorum import GUARDS

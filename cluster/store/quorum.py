@@ -12,8 +12,6 @@ The read also shows that a quorum exists. If it fails, nothing was sent and the 
 between the read and the response to the commit leaves the outcome unknown.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
 from typing import NamedTuple, TypeAlias

@@ -10,8 +10,6 @@ gossip the digests of their replicas. Every node repeatedly exchanges records wi
 No step depends on an earlier one having arrived, so messages can be lost, repeated and reordered.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import Annotated
 

@@ -4,8 +4,6 @@ Of two records with the same key, the one with the higher rank wins, so replicas
 agree. A removed object remains as a tombstone until that expires, so that an older copy cannot restore it.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Collection, Iterable
 

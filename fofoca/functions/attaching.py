@@ -1,7 +1,5 @@
 """Find the jobs of a call or a map that any process submitted earlier."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 from typing import SupportsInt
 

@@ -4,8 +4,6 @@ Dask treats an executor as one machine, and by default shuffles through the file
 receives one leaves a marker in its directory, and first checks that it sees the markers of the finished calls.
 """
 
-from __future__ import annotations
-
 import os
 from collections import OrderedDict
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 A task could not look them up later, because it lacks the rest of the main script.
 """
 
-from __future__ import annotations
-
 import dis
 import sys
 import types

@@ -1,7 +1,5 @@
 """The copy of the user's directory in which the calls of an executor with `sync` run."""
 
-from __future__ import annotations
-
 import os
 import threading
 import time

@@ -1,7 +1,5 @@
 """Submit the jobs that a `JobQueue` selects, in a background thread."""
 
-from __future__ import annotations
-
 import logging
 import sys
 import threading

@@ -4,8 +4,6 @@ A thread passes an event inside `with event():`, which holds the only lock. It t
 without the lock, because they block or run the user's code.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable

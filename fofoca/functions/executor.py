@@ -1,7 +1,5 @@
 """A `concurrent.futures.Executor` that runs function calls as jobs."""
 
-from __future__ import annotations
-
 import atexit
 import concurrent.futures
 import math

@@ -1,7 +1,5 @@
 """The arguments of `Executor` that it refuses, and the job options that restrict how calls share tasks."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from fofoca.client import Client

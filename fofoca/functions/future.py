@@ -1,7 +1,5 @@
 """The future of one call."""
 
-from __future__ import annotations
-
 import concurrent.futures
 import sys
 import threading

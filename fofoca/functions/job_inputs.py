@@ -4,8 +4,6 @@ A home node that is reinstalled without high availability loses its jobs. The cl
 because such a job may still be running. Nothing can deliver its result, so the call should fail instead.
 """
 
-from __future__ import annotations
-
 import logging
 import time
 from collections.abc import Container

@@ -1,7 +1,5 @@
 """Upload the files of one executor, and submit its jobs."""
 
-from __future__ import annotations
-
 import math
 import os
 import pickle

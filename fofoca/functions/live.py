@@ -4,8 +4,6 @@ An exec session in the task streams them, which leaves the job's log to the user
 short tasks and silent calls get none. All entries also arrive with the result, so a failure here only delays them.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

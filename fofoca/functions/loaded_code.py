@@ -5,8 +5,6 @@ the module's functions and literals. If they differ, the source is generated fro
 cached or, failing that, from the module's pickled contents.
 """
 
-from __future__ import annotations
-
 import ast
 import dis
 import gc

@@ -1,7 +1,5 @@
 """Track the loaded code of the user's own modules, which are those outside the standard library and site-packages."""
 
-from __future__ import annotations
-
 import importlib.util
 import inspect
 import os

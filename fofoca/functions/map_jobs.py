@@ -1,7 +1,5 @@
 """Submit the batches of a `map` as one array job, in which each task has its own files and dependencies."""
 
-from __future__ import annotations
-
 import pickle
 from contextlib import suppress
 from functools import partial

@@ -1,7 +1,5 @@
 """Divide the calls of a `map` into batches, so that no call holds or awaits the inputs of the others."""
 
-from __future__ import annotations
-
 import pickle
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """The iterator over the values of a `map`."""
 
-from __future__ import annotations
-
 import pickle
 import queue
 import threading

@@ -3,8 +3,6 @@
 A value is sent only if the program has changed it or can have done so. Others may be credentials that no call needs.
 """
 
-from __future__ import annotations
-
 import ast
 import gc
 import io

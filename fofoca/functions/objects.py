@@ -3,8 +3,6 @@
 A durable call needs them in the cluster. A warm call does not, so they stay in the client, which sends them directly.
 """
 
-from __future__ import annotations
-
 import hashlib
 import math
 import os

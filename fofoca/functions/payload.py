@@ -1,7 +1,5 @@
 """Build the command and the uploads of a job that calls functions, and decode its results."""
 
-from __future__ import annotations
-
 import io
 import linecache
 import marshal

@@ -1,7 +1,5 @@
 """Pickle calls. Large objects are stored separately by content, and the pickle only refers to them."""
 
-from __future__ import annotations
-
 import dis
 import io
 import mmap

@@ -1,7 +1,5 @@
 """Repeat a failed call, together with the failed calls that it needs."""
 
-from __future__ import annotations
-
 import concurrent.futures
 from collections.abc import Mapping
 from typing import Any, TypeVar

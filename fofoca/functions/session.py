@@ -1,7 +1,5 @@
 """The connection to a warm worker, which is an exec session in its task. See `worker/warm.py` for the protocol."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Find the random generators that more than one call receives. `worker/generators.py` fails the calls that draw."""
 
-from __future__ import annotations
-
 import threading
 
 REMEMBERED_MAX = 1024

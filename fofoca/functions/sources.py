@@ -4,8 +4,6 @@ An archive can be in the cluster's file store, in warm workers, and in a tempora
 reference to a delivered result or to a used argument is dropped, the cluster is allowed to evict it.
 """
 
-from __future__ import annotations
-
 import _thread
 import atexit
 import io

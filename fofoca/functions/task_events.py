@@ -1,7 +1,5 @@
 """Show the user the warnings, printed text and log records of calls."""
 
-from __future__ import annotations
-
 import logging
 import os
 import pickle

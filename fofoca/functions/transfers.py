@@ -3,8 +3,6 @@
 All functions block, and raise ClientError.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Report a call's error to a program that discards the results, and so relies on the effects of its calls."""
 
-from __future__ import annotations
-
 import gc
 import weakref
 

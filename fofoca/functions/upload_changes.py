@@ -1,7 +1,5 @@
 """Detect that local files have changed since an executor uploaded them."""
 
-from __future__ import annotations
-
 import logging
 import os
 import stat

@@ -1,7 +1,5 @@
 """Compare the versions of a task's packages with those of this process."""
 
-from __future__ import annotations
-
 import importlib.metadata
 from collections.abc import Mapping, Sequence
 from typing import IO, Any

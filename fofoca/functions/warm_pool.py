@@ -1,7 +1,5 @@
 """Start, feed and stop the workers of a `WarmQueue`. Each is an ordinary job, and has one thread in the client."""
 
-from __future__ import annotations
-
 import logging
 import os
 import threading

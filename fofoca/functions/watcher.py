@@ -4,8 +4,6 @@ One long poll serves any number of jobs. An event only triggers a look at the jo
 read periodically, so an event that is lost with its node costs time but never a result.
 """
 
-from __future__ import annotations
-
 import logging
 import threading
 import time

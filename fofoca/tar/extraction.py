@@ -3,8 +3,6 @@
 All functions block, and raise OSError if the file system refuses a change.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

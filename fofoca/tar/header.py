@@ -4,8 +4,6 @@ The format is specified in POSIX.1-2008 under pax, "ustar Interchange Format" an
 numbers are a GNU extension.
 """
 
-from __future__ import annotations
-
 import re
 
 from fofoca.tar.members import TarError, format_name

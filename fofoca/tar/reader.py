@@ -5,8 +5,6 @@ reads extended headers of any length into memory and retains every member, and o
 The type flags L, K, S, V and D are GNU extensions.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Protocol
 

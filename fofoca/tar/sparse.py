@@ -4,8 +4,6 @@ A sparse map lists the offsets of a file's data. It is stored in the header and 
 records (formats 0.0 and 0.1), or before the data (format 1.0). See "Storing Sparse Files" in the GNU tar manual.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import islice

@@ -10,8 +10,6 @@ nothing yet.
 A connection to another machine always uses TLS, also if its address begins with `http://`.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The transport of `AsyncClient`. It uses httpx, and raises the same errors as the blocking transport."""
 
-from __future__ import annotations
-
 import ssl
 from collections.abc import Mapping
 from typing import Any

@@ -5,8 +5,6 @@ computes the MAC with each cluster key, and responds with the authority's certif
 A proof does not reveal its MAC. kubeadm's bootstrap tokens sign `cluster-info` in the same way.
 """
 
-from __future__ import annotations
-
 import hmac
 
 PATH = "/authority.pem"

@@ -7,8 +7,6 @@ It has its own header parser, because the patterns in node/base/http/heads.py ta
 response comes from an agent. It also works with plain `_socket` sockets.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Keep TLS connections open for a moment, because a handshake costs more than most requests."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

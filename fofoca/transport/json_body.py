@@ -1,7 +1,5 @@
 """Encode request bodies as JSON, and reject command-line arguments that are not valid UTF-8."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

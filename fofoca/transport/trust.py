@@ -1,7 +1,5 @@
 """Create TLS client contexts that accept the same server certificates as curl and Docker."""
 
-from __future__ import annotations
-
 import os
 import ssl
 

@@ -6,8 +6,6 @@ valid for its address according to the user's CA file or the host's trust store.
 `ssl` is slow to import, so only a connection that needs TLS imports this module.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import socket

@@ -1,7 +1,5 @@
 """Dispatch the scheduler's actions to the components of the node that execute them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import cached_property, partial

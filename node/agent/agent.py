@@ -12,8 +12,6 @@ writes are ordered and atomic.
 node/agent/assembly.py constructs the components.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import time

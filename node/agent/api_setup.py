@@ -1,7 +1,5 @@
 """Connect the agent's components to the HTTP API, and define where the API listens."""
 
-from __future__ import annotations
-
 import os
 import socket
 import ssl

@@ -8,8 +8,6 @@ containers.py constructs the container-related components, api_setup.py wires up
 everything.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

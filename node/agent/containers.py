@@ -1,7 +1,5 @@
 """Construct the components that run this node's containers: runtime, limits, user id ranges and usage metering."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from functools import cached_property, lru_cache, partial

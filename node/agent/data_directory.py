@@ -4,8 +4,6 @@ This module defines only the names and permissions of the top level. The module 
 contents.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

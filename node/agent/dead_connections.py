@@ -4,8 +4,6 @@ They are dead once that node reports that the instance is gone, for example afte
 nothing. Its instance then counts as gone once it does not respond to a probe.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

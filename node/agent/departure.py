@@ -4,8 +4,6 @@ A stopped agent looks like one that is about to restart, so other nodes wait ten
 this notification removes the host, as `fofoca node rm` does.
 """
 
-from __future__ import annotations
-
 import trio
 
 from node.agent.assembly import gossip_settings

@@ -1,7 +1,5 @@
 """Run the containers' DNS resolver in the agent, and maintain the snapshot from which its standby serves."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Sequence
 from contextlib import ExitStack

@@ -1,7 +1,5 @@
 """Import the files in which releases up to 0.4 stored cluster objects."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The outside programs that an agent controls. The agent receives them when it is assembled."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path

@@ -5,8 +5,6 @@ responds to API requests with the reason for the wait. If the wait lasts, it als
 node/agent/waiting_gossip.py) and accepts the command that recovers etcd.
 """
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress

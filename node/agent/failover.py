@@ -14,8 +14,6 @@ cluster/replication/failover.py decides when a failover agent runs. This module 
 configuration. The caller supplies the function that runs the agent.
 """
 
-from __future__ import annotations
-
 import errno
 import random
 import socket

@@ -8,8 +8,6 @@ The agent therefore collects new objects in small batches and freezes the surviv
 collection frees the cycles that connections and exceptions may have left.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import time

@@ -1,7 +1,5 @@
 """Run this node's gateway with the current settings, and apply their changes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -8,8 +8,6 @@ When in doubt, the node continues its job ids from a number derived from the cur
 A node whose name is in use by a running node refuses to start.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 import time

@@ -3,8 +3,6 @@
 A reinstalled host gets a new ID. Two running hosts with the same ID are copies of one disk.
 """
 
-from __future__ import annotations
-
 import secrets
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The host checks that try an agent's components with its configuration. They can run next to an agent."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import tempfile

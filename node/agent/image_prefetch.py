@@ -3,8 +3,6 @@
 The controller does not stop such an instance before its node has the image (see `scheduler.services.controller`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

@@ -4,8 +4,6 @@ A node with such a gap accepts no new tasks, unless `security.accept_missing` li
 running tasks continue. `fofoca node check` reports the same gaps.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Set up the container network from the agent's configuration, and publish it to the cluster."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Iterable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 docs/operations/upgrade.md describes each. Missing protections and unlisted GPUs have checks of their own.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 `fofoca cluster create` and `join` use this before they write anything. The agent may be running, and all calls block.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator, Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The agent's components, grouped by the stage in which `Assembly` constructs them."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Load the placement policy of the agent's configuration, and report its failures."""
 
-from __future__ import annotations
-
 from node.base import logs
 from node.config.sections import SchedulingSection
 from scheduler.model.errors import InvalidSpec

@@ -1,7 +1,5 @@
 """Decide whose tasks may run as plain processes, which have the agent's account and can read the cluster key."""
 
-from __future__ import annotations
-
 import os
 import time
 

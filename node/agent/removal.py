@@ -6,8 +6,6 @@ Two nodes that each formed their own cluster have the same node number. A node t
 as a new node. A node with jobs keeps its ledger and takes a different number.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

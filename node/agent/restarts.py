@@ -1,7 +1,5 @@
 """The agent's process. It runs an agent, restarts it when that is necessary, and reports why it failed."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Lift the fences of this node's former service backends, by requesting the routes that the other hosts still have."""
 
-from __future__ import annotations
-
 from math import inf
 
 import trio

@@ -1,7 +1,5 @@
 """Collect the addresses that the firewall keeps apart on this node (see scheduler/services/segments.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from node.network.container_network import ContainerNetwork

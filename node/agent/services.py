@@ -1,7 +1,5 @@
 """Apply the scheduler's view of services (names, ports and addresses) to the node's network."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 from pathlib import Path

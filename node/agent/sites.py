@@ -1,7 +1,5 @@
 """Set up the agent's site components: the controller, the site directory, and the gateway if one is configured."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import trio

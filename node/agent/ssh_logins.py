@@ -3,8 +3,6 @@
 pam_fofoca.c describes the protocol. Only root can connect to the socket.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 from array import array

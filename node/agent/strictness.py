@@ -5,8 +5,6 @@ upgraded host therefore notes its choice in a file. It moves that note to the cl
 hosts. A single host does not, because its objects would make a cluster that it joins later lenient too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 import trio

@@ -1,7 +1,5 @@
 """Run the operator's submission rule in a child process, so that a slow or broken rule cannot stall the agent."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Callable, Sequence
 from math import inf

@@ -3,8 +3,6 @@
 It reads one submission per line, and writes one `Verdict` per line. The first line reports whether the rule has loaded.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 import traceback

@@ -1,7 +1,5 @@
 """Report the agent's state to systemd with the sd_notify(3) protocol. Does nothing unless NOTIFY_SOCKET is set."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Install the client commands for the host's users and their jobs next to the agent's socket."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

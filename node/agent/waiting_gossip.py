@@ -5,8 +5,6 @@ count it as up, and other nodes may take over its ledger. Nothing is stored, bec
 compare the stored identity with the records of the peers.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

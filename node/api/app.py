@@ -1,7 +1,5 @@
 """Assemble a node's API into one ASGI application, and register the calls that it serves for other nodes."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from starlette.requests import Request

@@ -7,8 +7,6 @@ example responses are real ones, which tools/http-examples records in examples.j
 current.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import textwrap

@@ -4,8 +4,6 @@ Parameters and bounds are the ones that validate requests. Schemas come from han
 from docstrings. The description is served without a token.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable, Iterator
 from functools import cache

@@ -4,8 +4,6 @@ A child inherits the CPU affinity of the thread that starts it. Since Linux 6.2,
 joins a cpuset. Any process that leads to a task must therefore be started inside `unpinned`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager, suppress

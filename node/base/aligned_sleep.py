@@ -4,8 +4,6 @@ Waking a process costs more than the little work that these tasks do. Tasks that
 `aligned_sleep` and wake up together.
 """
 
-from __future__ import annotations
-
 import math
 
 import trio

@@ -29,8 +29,6 @@ The scheduler has a separate hierarchy in `scheduler.model.errors`. node/api/fra
 responses.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fofoca.errors import OUTCOME_UNKNOWN

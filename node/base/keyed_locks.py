@@ -4,8 +4,6 @@ Only one task at a time holds the lock for a name, and waiters acquire it in FIF
 task holds it or waits for it.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

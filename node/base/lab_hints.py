@@ -1,7 +1,5 @@
 """Explain the errors that a lab's network causes. On a real host, every hint is empty."""
 
-from __future__ import annotations
-
 import os
 import re
 

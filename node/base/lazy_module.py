@@ -1,7 +1,5 @@
 """Lazy imports, which load a module when one of its attributes is first used."""
 
-from __future__ import annotations
-
 import importlib.util
 import sys
 from types import ModuleType

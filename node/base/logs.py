@@ -7,8 +7,6 @@ Long values are truncated and control characters are escaped, so untrusted input
 terminal's cursor.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import sys

@@ -1,7 +1,5 @@
 """Run a program that the operator has named in the agent's configuration, and describe its failure."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Run one of Fofoca's modules as a program. Unlike processes.py, this file is cheap for a command to import."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

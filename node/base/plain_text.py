@@ -1,7 +1,5 @@
 """Sanitize untrusted text for logs and terminals by escaping control characters and redacting tokens."""
 
-from __future__ import annotations
-
 import re
 
 from fofoca.redaction import REDACTED as REDACTED

@@ -5,8 +5,6 @@ children from pooled threads, which exit when idle and would thus kill a long ba
 lives as long as the child. A blocking `subprocess.run` has that property already.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Callable, Mapping, Sequence

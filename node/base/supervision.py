@@ -1,7 +1,5 @@
 """Keep a bug in one background task from stopping the agent."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import TypeVarTuple
 

@@ -5,8 +5,6 @@ metadata. In a checkout it comes from git. Running git takes as long as many CLI
 until another commit is checked out.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

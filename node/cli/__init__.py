@@ -7,8 +7,6 @@ exit code. `quick.py` runs the most frequently polled commands without loading c
 Commands must start quickly. Import heavy modules (rich, trio, the agent) inside the functions that need them.
 """
 
-from __future__ import annotations
-
 import atexit
 import gc
 import os

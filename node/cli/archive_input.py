@@ -1,7 +1,5 @@
 """Read the tar archive on standard input, and decompress it if necessary."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import importlib

@@ -1,7 +1,5 @@
 """Parse references to jobs and tasks on the command line, and map API field names back to option names."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from functools import partial

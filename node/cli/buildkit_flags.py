@@ -1,7 +1,5 @@
 """Rewrite the flags of COPY and ADD that BuildKit has and Debian 13's Buildah 1.39 refuses."""
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

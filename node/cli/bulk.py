@@ -1,7 +1,5 @@
 """Apply a command to several targets, and continue with the rest when one fails."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from typing import TypeVar, cast

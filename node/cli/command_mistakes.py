@@ -1,7 +1,5 @@
 """Explain why a command without an image cannot run, with a corrected command line."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

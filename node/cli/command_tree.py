@@ -1,7 +1,5 @@
 """The click groups that implement `grammar.py`. A command's module is imported when the command is first used."""
 
-from __future__ import annotations
-
 import importlib
 from collections.abc import Iterator, Mapping, Sequence
 from functools import cache

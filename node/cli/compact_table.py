@@ -1,7 +1,5 @@
 """Print tables with one line per row that fit a terminal, by truncating or omitting the least important columns."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable, Sequence
 from typing import Any

@@ -5,8 +5,6 @@ shell needs exactly the text that it will replace: the part after the equals sig
 and fish.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable
 

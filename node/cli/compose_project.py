@@ -1,7 +1,5 @@
 """Select the project of a `fofoca compose` command, and compare its file with the services that the cluster runs."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Sequence

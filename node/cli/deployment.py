@@ -3,8 +3,6 @@
 `fofoca service deploy` and `fofoca compose up` both use this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass

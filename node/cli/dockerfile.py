@@ -1,7 +1,5 @@
 """Read what a client needs from a Dockerfile and its .dockerignore: the base images, and the files to upload."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """Run a command, and convert every error into one line on stderr and an exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import sys

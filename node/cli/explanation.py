@@ -1,7 +1,5 @@
 """Format the reasons why a job is pending, for `fofoca job explain` and `submit --test-only`."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

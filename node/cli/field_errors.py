@@ -1,7 +1,5 @@
 """Report an API's invalid field under the name of the option that sets it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ A command is written as `module:function`, for a module in `commands/`. The summ
 imports none of those modules.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

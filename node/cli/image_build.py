@@ -4,8 +4,6 @@ The job gets the base images from its node's agent and imports the result there,
 The cluster's allowed registries and the user's quota therefore apply, and no agent runs code of its own for a build.
 """
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ The user's command runs in an exec session. The task's main process is a placeho
 and exits with its exit code. If the client disconnects, the session times out and the job finishes with it.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

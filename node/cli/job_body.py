@@ -1,7 +1,5 @@
 """Build the request body for `fofoca submit`, `run` and `service deploy` from the command-line options."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import re

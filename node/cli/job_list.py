@@ -1,7 +1,5 @@
 """Print the table for `fofoca job ls`."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Sequence

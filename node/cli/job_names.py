@@ -1,7 +1,5 @@
 """Resolve a job's name, or `last`, to its ID."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

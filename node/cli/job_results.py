@@ -1,7 +1,5 @@
 """Wait for submitted jobs, and receive the results of those that run in a copy of the directory."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """Request and print the results of a job search."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any, TypeVar

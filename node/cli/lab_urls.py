@@ -1,7 +1,5 @@
 """Print the URLs at which this machine reaches the services of a lab."""
 
-from __future__ import annotations
-
 import time
 
 from fofoca.documents import ServiceDocument

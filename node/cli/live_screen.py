@@ -1,7 +1,5 @@
 """Redraw a full-screen display until the user presses q."""
 
-from __future__ import annotations
-
 import io
 import sys
 import time

@@ -1,7 +1,5 @@
 """Locate the local agent's configuration, for commands that work directly on this host."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import TYPE_CHECKING

@@ -3,8 +3,6 @@
 Run `python -m node.cli.manual` to update the page. A test checks that it is current.
 """
 
-from __future__ import annotations
-
 import inspect
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """Generate the fofoca(1) man page from the command definitions. `python -m node.cli.manual_page` prints it."""
 
-from __future__ import annotations
-
 import inspect
 
 import click

@@ -3,8 +3,6 @@
 If no agent responds in time, there are no completions. An error is never printed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any

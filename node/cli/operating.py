@@ -1,7 +1,5 @@
 """Start operations and print their output."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Iterator

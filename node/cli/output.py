@@ -1,7 +1,5 @@
 """Print tables, amounts and JSON. This module imports only the standard library."""
 
-from __future__ import annotations
-
 import json
 import os
 import sys

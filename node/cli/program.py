@@ -1,7 +1,5 @@
 """The root command of `fofoca`, and its usage errors. `grammar.py` has the commands."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

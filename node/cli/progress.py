@@ -1,7 +1,5 @@
 """Show progress on a single terminal line. Without a terminal, optionally print only the slow steps."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator

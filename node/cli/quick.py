@@ -5,8 +5,6 @@ The agent also starts this way, so that click does not stay in its memory.
 Only the simplest forms are handled here. All other forms, including `--help` and invalid arguments, go to `program.py`.
 """
 
-from __future__ import annotations
-
 import os.path
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """Run this host's agent in the current process."""
 
-from __future__ import annotations
-
 import gc
 import shlex
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Read and display the definition of a service, which is the JSON body of its deployment."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterator, Mapping
 from typing import Any

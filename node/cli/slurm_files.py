@@ -1,7 +1,5 @@
 """Read slurm.conf and the tables of `sacctmgr show`, for `fofoca slurm import` and the simulator."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

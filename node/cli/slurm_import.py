@@ -1,7 +1,5 @@
 """Read the files of a Slurm site for `fofoca slurm import`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 

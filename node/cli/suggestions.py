@@ -1,7 +1,5 @@
 """Suggest the Fofoca equivalent when a user types a command or option of another tool."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Sequence
 
 COMMANDS = {

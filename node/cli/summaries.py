@@ -1,7 +1,5 @@
 """The summaries with which `fofoca job show` and `fofoca node show` begin."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from fofoca.documents import HeldTaskDocument, JobDocument, MeasuredTasksDocument, NodeDocument

@@ -4,8 +4,6 @@ The input is read only slightly ahead of the fastest task, so an endless pipe co
 the whole input never sees its end, and the job is cancelled.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

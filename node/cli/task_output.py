@@ -5,8 +5,6 @@ command submitted the job (`Stream.held`), the commands wait indefinitely. Other
 makes progress.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import threading

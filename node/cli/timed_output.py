@@ -3,8 +3,6 @@
 Each node adds timestamps to its own lines, so the order is subject to clock skew.
 """
 
-from __future__ import annotations
-
 import heapq
 import re
 import sys

@@ -4,8 +4,6 @@ The errors of parsers and nodes name a field, because they also serve files and 
 to option names happens here, once for all commands.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """The client of an agent's volume transfers: export, import, move and copy."""
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

@@ -1,7 +1,5 @@
 """Submit the workflow file of `fofoca submit --file`. Every step is validated before any file is uploaded."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Attach this process's terminal, standard streams and signals to a command that runs inside a task."""
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import signal

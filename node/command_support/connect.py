@@ -14,8 +14,6 @@ certificate, the CA certificates come from --ca-file, FOFOCA_CA_FILE, the stored
 file. The default is the host's trust store.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

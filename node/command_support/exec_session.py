@@ -4,8 +4,6 @@ A session survives restarts of the agents that relay it. Chunks are addressed by
 transferred again.
 """
 
-from __future__ import annotations
-
 import contextlib
 import threading
 import time

@@ -1,7 +1,5 @@
 """Exit codes, and the exception that carries one. Scripts rely on these numbers, which docs/reference/cli.md lists."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Describe when a waiting job is expected to start."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

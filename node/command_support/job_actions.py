@@ -1,7 +1,5 @@
 """Cancel, hold or release any number of jobs, with a result for each."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, Literal
 

@@ -1,7 +1,5 @@
 """Send requests to agents of release 0.8, which commands can meet during an upgrade."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, TypeVar
 

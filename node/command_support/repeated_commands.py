@@ -4,8 +4,6 @@ Each user has a small table with a slot for each server key. A launcher that fin
 command as a ticket. Every command imports this module, so it imports nothing that they do not need anyway.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import sys

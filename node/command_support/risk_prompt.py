@@ -4,8 +4,6 @@ scheduler/model/risk.py makes the decision. Every client from `connect.agents` u
 code of its own for the risks that an agent reports.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

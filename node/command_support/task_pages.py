@@ -1,7 +1,5 @@
 """Fetch all tasks of a job page by page. A node returns at most 10,000 tasks per request."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from typing import TYPE_CHECKING
 

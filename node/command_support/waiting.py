@@ -1,7 +1,5 @@
 """Wait for a job to finish, and retry while its home node restarts."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 

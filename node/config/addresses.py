@@ -1,7 +1,5 @@
 """Parse and format the host names and addresses in the configuration."""
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 

@@ -5,8 +5,6 @@ generated from these declarations by node/config/reference.py. An invalid settin
 one-line message names the setting, its value and the valid values.
 """
 
-from __future__ import annotations
-
 import os
 import typing
 from collections.abc import Mapping

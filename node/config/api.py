@@ -1,7 +1,5 @@
 """The `[api]` configuration section: the HTTP API's address, TLS certificate and limits."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.base.errors import InvalidConfig

@@ -1,7 +1,5 @@
 """The `[door]` configuration section: the gateway's address, trusted reverse proxies, limits and timeouts."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The `[hooks]` configuration section: the operator's prolog, epilog and node health check."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.config.section import Section, setting

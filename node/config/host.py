@@ -1,7 +1,5 @@
 """The `[host]` configuration section: which local accounts can use the cluster, and their jobs' access to the host."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.base.errors import InvalidConfig

@@ -4,8 +4,6 @@ They name directories and programs of the hosts, so only administrators can read
 module without the store.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any

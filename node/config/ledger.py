@@ -1,7 +1,5 @@
 """The `[ledger]` configuration section: where this node stores its jobs, and whether it takes over failed nodes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

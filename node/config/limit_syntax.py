@@ -1,7 +1,5 @@
 """Parse disk rates and rlimits with the rules of `fofoca.limit_syntax`. The parsers raise InvalidValue."""
 
-from __future__ import annotations
-
 from fofoca import limit_syntax
 from node.base.notation.client_parsers import adapted
 

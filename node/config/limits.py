@@ -1,7 +1,5 @@
 """The `[limits]` configuration section: task limits other than memory, CPU and the number of processes."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.base.errors import InvalidConfig, InvalidValue

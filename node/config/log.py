@@ -1,7 +1,5 @@
 """The `[log]` and `[events]` configuration sections."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.config.section import Section, setting

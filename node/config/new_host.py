@@ -4,8 +4,6 @@ A safe value belongs here only if it would disturb existing hosts as the agent's
 has the same values.
 """
 
-from __future__ import annotations
-
 from node.config.agent import AgentConfig
 from node.config.host import LOGIN, HostSection
 from node.config.limits import LimitsSection

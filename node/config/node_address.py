@@ -1,7 +1,5 @@
 """Determines a node's own address and address pool from a configuration that all nodes can share."""
 
-from __future__ import annotations
-
 import socket
 from dataclasses import replace
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """The `[notify]` configuration section: where this node may send notifications about jobs."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

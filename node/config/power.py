@@ -1,7 +1,5 @@
 """The `[power]` configuration section: the operator's programs that switch hosts off and on."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.base.errors import InvalidConfig

@@ -1,7 +1,5 @@
 """Format a configuration as TOML, and generate the configuration reference in docs/reference/configuration.md."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Mapping
 from typing import Any

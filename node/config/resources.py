@@ -1,7 +1,5 @@
 """The `[resources]` section of the agent's configuration."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import Any
 

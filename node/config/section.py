@@ -9,8 +9,6 @@ A setting's name determines its unit: `..._bytes` also accepts "64M", `..._s` ac
 checks as one from a file.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import math
 import re

@@ -1,7 +1,5 @@
 """The smaller sections of the agent's configuration, and helpers for the names and addresses in them."""
 
-from __future__ import annotations
-
 import ipaddress
 from dataclasses import dataclass
 

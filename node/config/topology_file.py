@@ -1,7 +1,5 @@
 """Derive a node's topology labels from Slurm's topology.conf."""
 
-from __future__ import annotations
-
 import re
 import shlex
 from pathlib import Path

@@ -4,8 +4,6 @@ A move writes a segment, copies it to enough hosts, adds it to the catalogue, an
 ledger. After a crash the move starts again. Readers ignore the repetition, and a later merge removes it.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import defaultdict

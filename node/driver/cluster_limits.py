@@ -1,7 +1,5 @@
 """Check the limits that count over all home nodes, with the usage that the queue leader reports."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """Connect the scheduler's settings, services and schedules to the store (see scheduler/settings/objects.py)."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import ExitStack

@@ -4,8 +4,6 @@ A host's ledger has its current cordon. A stored directive takes precedence over
 returned, has written the directive to its ledger, and has deleted it. A failover agent obeys it without deleting it.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 

@@ -4,8 +4,6 @@ The service responds to the queries of `node/peers/dependents.py`, postpones the
 secrets again after a key rotation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from itertools import islice
 

@@ -5,8 +5,6 @@ cannot be refused: task output, results and the agent's records. The ledger has 
 node/ledger/sqlite/space_reserve.py).
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from collections.abc import Callable

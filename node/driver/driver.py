@@ -10,8 +10,6 @@ in-memory state would be ahead of the state that a restart recovers. Containers 
 takes them over.
 """
 
-from __future__ import annotations
-
 import math
 import time
 import weakref

@@ -4,8 +4,6 @@ Each home that has jobs stores one time in the cluster store: it has no job that
 time is infinite while the home is in use. A home therefore writes only when it becomes busy or has long been idle.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection
 from math import inf

@@ -7,8 +7,6 @@ joining node copies the registry from the others, so it is lost only if all node
 gaps. This module does not choose numbers.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 It adds the steps that need I/O: resolving image names, encrypting secrets and waking waiting clients.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence

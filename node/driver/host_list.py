@@ -3,8 +3,6 @@
 `cluster/hosts.py` defines the record and makes the decisions.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping

@@ -4,8 +4,6 @@ The removal is one write to the record of hosts. The usage totals are copied to 
 manages unfinished jobs and sites, and then stops. The queue leader then archives the finished jobs (`archiver.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from functools import partial
 

@@ -3,8 +3,6 @@
 Use `Hosts` for anything on a machine, such as volumes, images, logs and keys. Use `Homes` for jobs and controllers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from cluster.copies import Goal

@@ -1,7 +1,5 @@
 """Query the cluster for the work that the drain or the removal of a host endangers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

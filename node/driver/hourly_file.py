@@ -1,7 +1,5 @@
 """Store one node's hourly usage by user and site in an SQLite file. All calls block, and must not be concurrent."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ The task sampler's scans supply the usage of running containers. A task's result
 so short tasks count too. The gateway adds the requests that it has served.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Mapping

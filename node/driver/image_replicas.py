@@ -4,8 +4,6 @@ Each node checks the images of the workloads that it controls, and `cluster/copi
 cause no copies, because an image must be needed in two consecutive checks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass, field

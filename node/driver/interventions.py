@@ -1,7 +1,5 @@
 """Store on the host why this node has stopped or frozen containers, until the ledger has those reasons."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -5,8 +5,6 @@ tasks and the queue length. Every node therefore has the cluster's history for t
 since failed.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from itertools import count

@@ -4,8 +4,6 @@ The number is chosen by `scheduler.model.node_numbers`. A member counts as up fo
 alive and its announcement, with its number and API address, has arrived.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress

@@ -11,8 +11,6 @@ Replies to a batch's sender are piggybacked on the response once they are durabl
 carry only replies. The acknowledgement of a report also waits briefly for another call or response to carry it.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext

@@ -4,8 +4,6 @@ The ledger of a sleeping host stays in etcd. If it has unfinished jobs or sites,
 a failover agent manages it. Otherwise the ledger does not change, and other nodes read it there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from functools import partial

@@ -5,8 +5,6 @@ The job history of a removed or sleeping host is served in the same way.
 A ledger is loaded into a scheduler as if its home node were starting. That scheduler is only queried and never acts.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable

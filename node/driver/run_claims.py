@@ -1,7 +1,5 @@
 """Claim the runs of schedules in etcd, for `scheduler/schedules/controller.py`."""
 
-from __future__ import annotations
-
 import time
 
 import trio

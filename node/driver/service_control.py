@@ -3,8 +3,6 @@
 It adds the steps that need I/O: resolving image names, checking the host's ports and waking waiting clients.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Collection, Sequence

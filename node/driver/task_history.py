@@ -3,8 +3,6 @@
 The history is in memory, so it starts again when the agent restarts.
 """
 
-from __future__ import annotations
-
 import time
 from array import array
 from collections import OrderedDict

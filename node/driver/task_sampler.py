@@ -4,8 +4,6 @@ One scan serves all. Scans become less frequent as the number of containers grow
 missed in between, because CPU counters are cumulative and each supervisor tracks its task's memory peak.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import inf
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 Each is a few plain numbers, so an agent that is never scraped does not pay for a metrics library.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import OrderedDict
 from collections.abc import Callable, Mapping, Sequence

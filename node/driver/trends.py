@@ -4,8 +4,6 @@ Each span has a fixed number of equal steps, and each step sums the samples that
 clock, because samples carry their own times.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping, Sequence
 from operator import add

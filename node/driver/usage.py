@@ -4,8 +4,6 @@ If the node has only a part of its host, `used` covers only this node's containe
 Both include short tasks and exclude reclaimable caches (see node/host/cgroups/usage.py).
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Mapping
 from math import inf

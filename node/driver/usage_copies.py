@@ -3,8 +3,6 @@
 `scheduler/queries/stored_usage.py` decides what to copy, and when a copy counts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Sequence
 from functools import partial

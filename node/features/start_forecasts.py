@@ -4,8 +4,6 @@ The queue leader collects the jobs of all homes and runs `sim.planning.starts` i
 a new leader starts again at the next request. Requests never wait for a computation.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable
 from functools import partial

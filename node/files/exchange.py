@@ -6,8 +6,6 @@ others. Every node maintains the copies of the archives that it stores, as `clus
 copy expires with its source, or two nodes would keep reviving an unused archive.
 """
 
-from __future__ import annotations
-
 import os
 import random
 import time

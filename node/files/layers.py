@@ -4,8 +4,6 @@ The index is in memory. An agent never reuses the layers of its predecessor, bec
 disk. It deletes them when the tasks that may have mounted them have finished.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Collection, Mapping

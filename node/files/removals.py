@@ -3,8 +3,6 @@
 A record is a tombstone in the store for cluster objects. It lasts until any copy that predates it is obsolete.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

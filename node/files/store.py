@@ -5,8 +5,6 @@ time is the time of its last use, from which it expires. A read-only file is exp
 executable one is a result that its owner has not downloaded, so it does not expire.
 """
 
-from __future__ import annotations
-
 import hashlib
 import heapq
 import os

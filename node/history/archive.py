@@ -4,8 +4,6 @@ A job can be in a ledger and in several segments at once, because each move adds
 therefore read the ledgers first and the archive second, and prefer the ledger's job. Results contain each job once.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import NamedTuple

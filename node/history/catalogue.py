@@ -1,7 +1,5 @@
 """The cluster objects that list the segments of the job archive, and record which jobs have expired."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ A segment's own index lacks accounts, partitions and nodes. A node therefore dec
 first reaches it, and keeps their facets compressed in memory. Segments are immutable, so nothing invalidates these.
 """
 
-from __future__ import annotations
-
 import zlib
 from array import array
 from collections.abc import Collection, Sequence

@@ -4,8 +4,6 @@ The table `jobs` is the index. The jobs themselves are in compressed blocks. A b
 owners, which repeat their scripts and therefore compress well. It also has the bases of their environments.
 """
 
-from __future__ import annotations
-
 import enum
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Store this node's segments of the job archive, and read or copy those of other nodes."""
 
-from __future__ import annotations
-
 import sqlite3
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Sequence

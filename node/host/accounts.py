@@ -5,8 +5,6 @@ another host is the same here. The account database may be on a remote server, s
 thread. Results are cached briefly.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

@@ -1,7 +1,5 @@
 """List the IP addresses of this host."""
 
-from __future__ import annotations
-
 import socket
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
 

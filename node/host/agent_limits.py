@@ -4,8 +4,6 @@ The limits come from /proc/self and the cgroup v1 and v2 files, and include thos
 means no limit, because the kernel or the hierarchy lacks that controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

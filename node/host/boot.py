@@ -5,8 +5,6 @@ contain. Files written shortly before a power loss can also be missing, so a mis
 kernel's boot id is reliable.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -4,8 +4,6 @@ A checkout or a wheel has no bundle, and uses the host's programs. The bundle is
 because users' jobs would inherit it.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

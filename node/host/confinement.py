@@ -1,7 +1,5 @@
 """Detect whether a local caller runs in a container or a sandboxed job."""
 
-from __future__ import annotations
-
 import re
 from functools import cache
 from typing import NamedTuple

@@ -4,8 +4,6 @@ Vendors' toolkits write their CDI specs and create device files during boot, pos
 rewrite the specs after a driver upgrade.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from pathlib import Path

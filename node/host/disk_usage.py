@@ -1,7 +1,5 @@
 """Measure the disk usage of directories that tasks write to."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.base.processes import run_process

@@ -3,8 +3,6 @@
 A durable replacement syncs the new content, renames the file, and then syncs the directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from contextlib import contextmanager

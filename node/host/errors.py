@@ -1,7 +1,5 @@
 """Errors of the host layer. Their messages can be shown to users."""
 
-from __future__ import annotations
-
 from node.base.errors import NodeError
 
 

@@ -7,8 +7,6 @@ Usage here covers the whole host, including other programs. The usage of the nod
 instead. Pressure stall information (PSI) is described in the kernel's Documentation/accounting/psi.rst.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import time

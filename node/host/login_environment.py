@@ -1,7 +1,5 @@
 """Read the environment that an account's login shell sets up from /etc/profile and the account's own files."""
 
-from __future__ import annotations
-
 import os
 import pwd
 

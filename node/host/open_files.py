@@ -4,8 +4,6 @@ A deleted file occupies its disk for as long as a process has it open or mapped.
 processes that exit meanwhile.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections import Counter

@@ -5,8 +5,6 @@ older systems, so there the system calls are made directly. They require Linux 5
 architecture.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import signal

@@ -4,8 +4,6 @@ The user ID does not decide this. In a container, root may lack capabilities, an
 may deny system calls. The probe therefore tries the operations, in namespaces that it then discards.
 """
 
-from __future__ import annotations
-
 import ctypes
 import fcntl
 import functools

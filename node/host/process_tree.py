@@ -5,8 +5,6 @@ because that happens on the event loop. It takes 0.05 ms, whereas psutil scans e
 processes and grows with their number.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 from collections.abc import Iterable, Iterator, Sequence

@@ -4,8 +4,6 @@ This works even if only root can read the installation. The module selects an in
 copies the modules only if other accounts cannot read them in place.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

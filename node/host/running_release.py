@@ -5,8 +5,6 @@ lock on the empty directory `in-use/current` of the installation. If an upgrade 
 fills it with hard links to all modules and renames it to its inode number. The command then imports from there.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

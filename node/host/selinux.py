@@ -1,7 +1,5 @@
 """Read the host's SELinux policy, and read and set the labels of files. All calls block."""
 
-from __future__ import annotations
-
 import os
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Find the processes that users have started on this host outside of Fofoca."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 Fofoca never reads or deletes data that was set aside.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import time

@@ -1,7 +1,5 @@
 """Read the state of the host's swap, and whether zram or zswap compresses it in memory."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from itertools import takewhile

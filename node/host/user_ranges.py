@@ -8,8 +8,6 @@ that no task, process or file has are released for new owners. Volumes never hav
 A range that contains the id of a host account that runs jobs is reserved and never assigned.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from pathlib import Path

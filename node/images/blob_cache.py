@@ -3,8 +3,6 @@
 Each file is named after its digest, with the suffix `.part` until it is complete. Its mtime is its last use.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from math import inf

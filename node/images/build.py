@@ -4,8 +4,6 @@ This module validates build requests and runs mmdebstrap with time and size limi
 mmdebstrap's mount namespace and chroot, so users who may build images must be trusted with the host.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 Hosts with the same busybox build the same image, with the same digest.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import struct

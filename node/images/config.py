@@ -8,8 +8,6 @@ In that record and in `image.json`, the health check is stored as a variable, be
 image in every release. Only `to_stored` and `from_stored` use that form.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

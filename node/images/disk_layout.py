@@ -13,8 +13,6 @@ A crash leaves either a complete image or none. An image is built under incoming
 rename is synced. The rootfs must never be modified, because all containers on this node share it.
 """
 
-from __future__ import annotations
-
 import ctypes
 import hashlib
 import os

@@ -4,8 +4,6 @@ This module is independent of HTTP and of image formats. The caller supplies one
 at an offset and another that stores the result.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path
 from typing import BinaryIO

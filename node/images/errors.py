@@ -1,7 +1,5 @@
 """Errors that concern images. All messages are suitable for display to users."""
 
-from __future__ import annotations
-
 import errno
 
 from node.base.errors import CallerError, DiskFull

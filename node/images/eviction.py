@@ -4,8 +4,6 @@ Only unused images are evicted, and only if the `expendable` callback confirms t
 node's copy.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence

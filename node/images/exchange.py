@@ -4,8 +4,6 @@ A name assigned on one node is replicated to all other nodes immediately, and la
 can use it anywhere. Content is transferred only when a container needs it, and the store verifies its digest.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import deque

@@ -10,8 +10,6 @@ The same rules apply in all three cases:
 - Other content is expendable. The periodic sweep retains it for a while, because a finished job can be rerun.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from math import inf

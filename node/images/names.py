@@ -1,7 +1,5 @@
 """The cluster's map from image names to digests."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.base.notation.signal_names import signal_name

@@ -7,8 +7,6 @@ A stack such as `app;runtime;base` combines several images into one root file sy
 it.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Resolve the name of an image to a digest, in the cluster's names or at its registry."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 from node.base import lab_hints, logs

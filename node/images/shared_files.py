@@ -5,8 +5,6 @@ Each image remains a complete directory, so it can be removed independently, and
 only files at the same path are linked, two files that are distinct in an image never become the same inode.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence

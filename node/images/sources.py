@@ -4,8 +4,6 @@ An archive's content determines whether it is a root file system or an image arc
 order, and each must match its digest in the image's configuration.
 """
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ Symlink targets are controlled by the image's author, so they are never followed
 the stack instead.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -10,8 +10,6 @@ sha256sum` prints it.
 Never follow symlinks under `rootfs()` on the host, because the image's author controls their targets.
 """
 
-from __future__ import annotations
-
 import itertools
 import shutil
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Sequence

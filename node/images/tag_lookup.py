@@ -1,7 +1,5 @@
 """The inputs and results of resolving the registry tags of a deployment."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from node.images.reference import STACK_SEPARATOR, ImageName

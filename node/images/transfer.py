@@ -5,8 +5,6 @@ the tar in windows. With each window, it sends the hashes of the parts that it m
 that match. The receiver reassembles the exact tar, so resuming and verification work as for a full transfer.
 """
 
-from __future__ import annotations
-
 import bisect
 import hashlib
 import os

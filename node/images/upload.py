@@ -3,8 +3,6 @@
 The receiving node validates the content. Memory use is limited to a few chunks.
 """
 
-from __future__ import annotations
-
 import bz2
 import lzma
 import os

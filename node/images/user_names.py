@@ -1,7 +1,5 @@
 """The names of the images that users own. Each user has a namespace, which takes precedence over shared names."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

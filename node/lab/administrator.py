@@ -1,7 +1,5 @@
 """Create administrator tokens for a lab, signed with the lab's key."""
 
-from __future__ import annotations
-
 import time
 
 from node.base.lab_hints import ADMINISTRATOR

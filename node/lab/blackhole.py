@@ -6,8 +6,6 @@ sends nothing. This process simulates that by binding the node's ports and never
     python -m node.lab.blackhole HOST PORT...
 """
 
-from __future__ import annotations
-
 import signal
 import socket
 import sys

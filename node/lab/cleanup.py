@@ -5,8 +5,6 @@ names, and containers by the lab's cgroups. Every step is idempotent. Other user
 root's lab has fixed names and only the current user's processes are considered.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

@@ -4,8 +4,6 @@ A node has the defaults of every new host. Timeouts are shorter, so that a faile
 seconds. A large lab detects failures more slowly.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

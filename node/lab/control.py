@@ -4,8 +4,6 @@ Each operation takes the lab's lock, so only one runs at a time. Progress is rep
 LabFailure with a one-line message for the user.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import re

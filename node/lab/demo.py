@@ -4,8 +4,6 @@ The tour runs the commands that it prints, and verifies each claim. If a check f
 an error. Set FOFOCA_DEMO_SVG=FILE to save the output as an SVG image.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

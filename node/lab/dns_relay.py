@@ -7,8 +7,6 @@ argument. The command returns once it listens:
     python -m node.lab.dns_relay DATA_DIRECTORY
 """
 
-from __future__ import annotations
-
 import os
 import socket
 

@@ -1,7 +1,5 @@
 """Errors of lab operations, with messages for users."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.base.errors import NodeError

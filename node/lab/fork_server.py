@@ -10,8 +10,6 @@ lab finds its processes by their command lines, so each process overwrites the i
 enough for that.
 """
 
-from __future__ import annotations
-
 import ctypes
 import gc
 import importlib

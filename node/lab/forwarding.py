@@ -1,7 +1,5 @@
 """Copy TCP connections and UDP datagrams between this machine and the network namespaces of a lab's nodes."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections import deque

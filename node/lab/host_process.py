@@ -18,8 +18,6 @@ the host process and returns:
     python -m node.lab.host_process NETNS|- DIRECTORY LOG COMMAND...
 """
 
-from __future__ import annotations
-
 import contextlib
 import ctypes
 import os

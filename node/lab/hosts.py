@@ -4,8 +4,6 @@ Each host's first process (`host_process.py`) starts its agent. Without network 
 unresponsive process on its ports (`blackhole.py`).
 """
 
-from __future__ import annotations
-
 import contextlib
 import json
 import os

@@ -3,8 +3,6 @@
 Every name is derived from the node's number, so a lab can be removed without any record of it.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The lock that allows one operation on a lab at a time."""
 
-from __future__ import annotations
-
 import contextlib
 import fcntl
 import os

@@ -10,8 +10,6 @@ network, unless the lab has an uplink (`uplink.py`). A cut is a pair of drop rul
 sides stay up but receive nothing from each other, as with a broken switch.
 """
 
-from __future__ import annotations
-
 import contextlib
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ They are read from the kernel, because they stay open while the agent is down, a
 the agents. The messages are defined in linux/netfilter/nf_tables.h and linux/inet_diag.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ that runs outside the nodes. The second command returns once the server listens:
     python -m node.lab.power_switch serve DATA_DIRECTORY SOCKET
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

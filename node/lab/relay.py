@@ -14,8 +14,6 @@ addresses' common prefix once they are bound, and returns:
     python -m node.lab.relay DATA_DIRECTORY NODES
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import socket

@@ -4,8 +4,6 @@ Almost every command loads this module, so it uses only the standard library. Th
 created and removed after everything else is gone. Cleanup works even without it (see `cleanup.py`).
 """
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

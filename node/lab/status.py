@@ -1,7 +1,5 @@
 """Inspect a running lab: its agents, their view of the cluster and their logs."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 This module imports only the standard library, because every node's host process loads it.
 """
 
-from __future__ import annotations
-
 import re
 import resource
 from pathlib import Path

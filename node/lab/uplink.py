@@ -4,8 +4,6 @@ The fabric's namespace becomes the nodes' router. slirp4netns turns its packets 
 machine, so the machine needs no interface, route or firewall rule.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shutil

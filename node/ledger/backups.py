@@ -1,7 +1,5 @@
 """Stream backups of this node's ledger while the agent is running."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import AsyncGenerator, Awaitable, Callable

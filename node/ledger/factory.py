@@ -1,7 +1,5 @@
 """Open, read and repair the ledger that the configuration specifies."""
 
-from __future__ import annotations
-
 import fcntl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress

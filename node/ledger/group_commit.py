@@ -5,8 +5,6 @@ for main memory database systems"). This module manages the queue, its order and
 writes.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -16,8 +16,6 @@ After a crash at any point, the authoritative store is complete. Rows in the oth
 before the next migration.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from math import inf

@@ -8,8 +8,6 @@ The home role reads the row at startup (see scheduler/core/records.py). It delet
 prevents earlier IDs from being reused.
 """
 
-from __future__ import annotations
-
 import time
 
 import msgspec

@@ -10,8 +10,6 @@ There are no queries. The whole content is loaded once at startup and then lives
 ledger acts as a write-ahead record of their state.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple, Protocol, TypeAlias
 

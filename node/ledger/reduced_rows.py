@@ -3,8 +3,6 @@
 A backup also has the original of each reduced row, and a restore uses only the originals.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import msgspec

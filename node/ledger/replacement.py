@@ -4,8 +4,6 @@ The agent must be stopped, and the ledger is locked during the operation. All wo
 remain next to the new one, which is marked with its origin (see `origin.py`). All calls block.
 """
 
-from __future__ import annotations
-
 import shutil
 import sqlite3
 import time

@@ -4,8 +4,6 @@ SQLite and etcd detect damage to the storage, but not invalid contents. An undec
 later nor be skipped, which would silently lose its job.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Container, Iterator
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Find the ledgers in etcd that have work and no owner."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import TYPE_CHECKING
 

@@ -9,8 +9,6 @@ these reveal an older `ledger.db`, a restored directory and a cloned machine. A 
 and the caller decides how to react to a mismatch.
 """
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ See `records.py` for address assignments, `rules.py` for the firewall, and `rout
 nodes.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import subprocess

@@ -5,8 +5,6 @@ keeps sending from one port would therefore never reach an instance that started
 linux/netfilter/nfnetlink_conntrack.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Collection, Iterator, Mapping

@@ -5,8 +5,6 @@ it starts. Teardown runs in the reverse order. After an agent restarts, it rebui
 containers that should exist, so no stale rule survives.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import replace

@@ -4,8 +4,6 @@ Docker evaluates its DOCKER-USER chain first and never modifies it, so the rules
 containers to Docker's own networks return to Docker's rules, which handle the ports published there.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterable, Iterator
 

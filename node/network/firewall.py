@@ -1,7 +1,5 @@
 """Keep the kernel's nftables rules in sync with this node's containers and with the cluster."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import struct

@@ -10,8 +10,6 @@ bridge's name, because NCCL uses the address regardless, and matches the prefixe
 label. Routing and nftables ignore labels.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from ipaddress import IPv4Interface

@@ -4,8 +4,6 @@ The agent marks the bridges that it creates. It may also use an unmarked bridge 
 operator gave it the address that containers expect, or if it is unused.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -7,8 +7,6 @@ A socket without an owner reaches only open containers, because a user can make 
 The chains run after address translation, but `oifname` is still the interface of the original destination.
 """
 
-from __future__ import annotations
-
 from node.network.remote_rules import HOLD_RATE_LIMIT, QUEUE_CHAIN
 
 ACCOUNT_MARK = "0xf0f0ca03"

@@ -1,7 +1,5 @@
 """A container's network interfaces and the names of their host ends."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace

@@ -5,8 +5,6 @@ gossip converges. Packets from containers to other nodes would then leave with t
 trust.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from pathlib import Path

@@ -4,8 +4,6 @@ This module reads /proc/net itself. `psutil.net_connections` cannot read a conta
 resolves every open file of every process: 76 ms instead of 8 ms on a host with 10,000 open files.
 """
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Iterable, Iterator

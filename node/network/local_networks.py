@@ -1,7 +1,5 @@
 """The networks of this node: their settings and bridges, and the interfaces that containers get on them."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

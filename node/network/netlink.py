@@ -4,8 +4,6 @@ A query takes tens of microseconds, whereas running `ip` or `nft` takes millisec
 The messages are defined in linux/netlink.h, rtnetlink.h and nfnetlink.h.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

@@ -3,8 +3,6 @@
 The library is about 40 times cheaper than running `nft`. Each script is applied atomically.
 """
 
-from __future__ import annotations
-
 import ctypes
 import shutil
 import subprocess

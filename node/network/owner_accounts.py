@@ -1,7 +1,5 @@
 """Find the host accounts of the owners in the address book. A user and an account of the same name are one identity."""
 
-from __future__ import annotations
-
 import pwd
 from collections.abc import Collection, Mapping
 from contextlib import suppress

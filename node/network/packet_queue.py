@@ -4,8 +4,6 @@ The queue takes no part in isolation. Every packet is released, and the firewall
 agent runs, packets bypass the queue. The messages are defined in linux/netfilter/nfnetlink_queue.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Gossip this node's address and pools, and keep the routes, rules and address book in line with other nodes'."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ A released address is quarantined before it is reused, because clients may still
 container's IPv6 address has the same offset in its pool as its IPv4 address, so one record covers both.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
 from types import MappingProxyType

@@ -5,8 +5,6 @@ The limit is therefore in place before the container's command starts, even if t
 `rules.py` instead, because the container controls its own end.
 """
 
-from __future__ import annotations
-
 BURST_MIN_BYTES = 16 << 10
 LATENCY_MS = 100
 

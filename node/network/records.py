@@ -8,8 +8,6 @@ A removed record becomes its address's marker, and an expired marker becomes a n
 would cost more than the rest of a container's network setup.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import time

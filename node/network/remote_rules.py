@@ -13,8 +13,6 @@ therefore never accepts a held packet, and a guard also applies to established c
 another host's account may have passed an outdated check there.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from cluster.address_book import Admitted, Cleared, Delegated, Entry, Fenced, Guarded, Misrouted, Retired

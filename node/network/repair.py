@@ -5,8 +5,6 @@ and routes that it does not manage. A cheap check runs every two seconds. If any
 rebuilt, including that of running containers.
 """
 
-from __future__ import annotations
-
 import time
 from contextlib import closing
 from ipaddress import ip_interface

@@ -4,8 +4,6 @@ The agent's routes have their own protocol number, so the agent can identify the
 modified.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import socket
 from collections.abc import Iterable, Mapping

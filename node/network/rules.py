@@ -15,8 +15,6 @@ Containers with the same owner share a mark. The kernel looks up the mark of a p
 the pair (mark, destination) is allowed. The mark is cleared before the packet continues.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ A missing file is safe, because it only causes an exchange. An outdated file is 
 are valid only until the host reboots.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

@@ -11,8 +11,6 @@ The `inet` table has a second copy of the sets for the tasks in the address book
 listing can be outdated, so a packet that this copy refuses must cause an exchange before it is dropped.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Set
 from itertools import count, product
 

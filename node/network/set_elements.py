@@ -4,8 +4,6 @@ Every container start and exit changes elements on its node. libnftables reads t
 each script, which costs many times more than such a change. The messages are defined in linux/netfilter/nf_tables.h.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """Copy a TCP connection to another one, so that each end can tell a complete stream from a broken one."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

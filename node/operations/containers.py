@@ -1,7 +1,5 @@
 """Plan the operations on system containers. Each is a service of one instance whose root file system is a volume."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The steps with which a deployment rolls back its own failure, before the next deployment of its project starts."""
 
-from __future__ import annotations
-
 from fofoca.routes import API
 from node.base.errors import ApiProblem
 from node.operations.program import (

@@ -1,7 +1,5 @@
 """Describe how a job has finished."""
 
-from __future__ import annotations
-
 from fofoca.documents import JobDocument, TaskDocument
 from node.base.plain_text import printable
 from scheduler.model.formatting import format_size

@@ -4,8 +4,6 @@ etcd limits the size of a write, and an operation's record is rewritten after ea
 the beginning of a large payload, and the other parts are separate objects.
 """
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

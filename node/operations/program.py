@@ -1,7 +1,5 @@
 """Programs are generators that yield their I/O as effects. This module defines the effects, steps and plans."""
 
-from __future__ import annotations
-
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Sequence
 from typing import Any, ClassVar, NamedTuple, TypeVar

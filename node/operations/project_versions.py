@@ -3,8 +3,6 @@
 A version of a project refers to one stored version of each service. Those own their images, directories and secrets.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Plan the operations on projects, whose services are checked together and change in dependency order."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from graphlib import CycleError, TopologicalSorter

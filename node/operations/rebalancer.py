@@ -1,7 +1,5 @@
 """Collect the planner's input from the cluster, store its plans as operations, and rebalance automatically."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable

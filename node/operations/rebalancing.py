@@ -1,7 +1,5 @@
 """The steps of a rebalance. They move one instance at a time, and nothing needs to be undone after a failure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from cluster.operations import When

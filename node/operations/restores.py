@@ -1,7 +1,5 @@
 """The plan that restores volumes from their backups, and restarts the services that mount them."""
 
-from __future__ import annotations
-
 import time
 from functools import partial
 

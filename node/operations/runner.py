@@ -1,7 +1,5 @@
 """Store operations, and perform the steps of those that belong to this node."""
 
-from __future__ import annotations
-
 import dataclasses
 import secrets
 import time

@@ -1,7 +1,5 @@
 """The steps that change a service or run a job, and the texts that describe a service's status."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fofoca.documents import JobDocument, ServiceDocument

@@ -1,7 +1,5 @@
 """The steps that copy, move and delete user volumes, and the plan of a drain that moves them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 from itertools import zip_longest

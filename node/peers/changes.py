@@ -4,8 +4,6 @@ A deadline is a time on the receiver's monotonic clock, so wall clocks have no i
 reading of that clock. The reading is older than its arrival, so a deadline that is derived from it is never too late.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar

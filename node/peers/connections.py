@@ -4,8 +4,6 @@ This client implements only the subset of HTTP/1.1 that `minimal_http.py` parses
 cost more than the call itself. The command line has its own client, `fofoca.transport.agents`.
 """
 
-from __future__ import annotations
-
 import trio
 
 from node.base.errors import AgentUnreachable, NoAgent

@@ -4,8 +4,6 @@ Each node responds for the workloads in its scheduler (see `scheduler/queries/de
 `node/driver/dependency_service.py`).
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Send one request to several nodes, and account for every node that has not contributed to the result."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from typing import Generic, NamedTuple, TypeVar
 

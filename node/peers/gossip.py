@@ -10,8 +10,6 @@ effects. Subscribers are notified in order.
     await service.leave()                       # then cancel the nursery
 """
 
-from __future__ import annotations
-
 import contextlib
 import ipaddress
 import logging

@@ -4,8 +4,6 @@ A new boot epoch is higher than the previous one and at least the current Unix t
 file is lost or the clock is wrong. If both happen, other nodes must supply the previous epoch.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from pathlib import Path

@@ -3,8 +3,6 @@
 On Linux, a refused datagram appears in the socket's error queue (IP_RECVERR) with its destination address.
 """
 
-from __future__ import annotations
-
 import errno
 import ipaddress
 import socket

@@ -5,8 +5,6 @@ immediately, a task's home node and the queue leader, get it directly. The other
 old. Rare changes that affect other nodes' behaviour use a shorter interval.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -7,8 +7,6 @@ Nodes compare versions whenever one of them comes up. A response is encrypted wi
 that missed a rotation catches up as long as the others still have its old key.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from pathlib import Path

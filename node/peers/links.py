@@ -1,7 +1,5 @@
 """Collect the nodes' reports about broken links on request. `cluster/gossip/links.py` makes the reports."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from cluster.gossip.links import BrokenLink, LinkReport, broken_links

@@ -1,7 +1,5 @@
 """Declare the calls between nodes. The caller and the handler share one `Method`, so mypy checks both against it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache

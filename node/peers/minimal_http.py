@@ -4,8 +4,6 @@ This module enforces the size limits, and `heads.py` parses the header lines. Fe
 chunked encoding and repeated headers, are rejected.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A name belongs to the live node that responds to it. A host that has changed its
 nothing responds at the old address.
 """
 
-from __future__ import annotations
-
 import random
 import secrets
 from collections.abc import Callable, Iterable, Mapping

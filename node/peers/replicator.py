@@ -1,7 +1,5 @@
 """Keep enough copies of one kind of immutable content. `cluster/copies.py` makes the decisions."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 

@@ -10,8 +10,6 @@ After PeerUnreachable, a call may have executed, or may still execute. Its metho
 declared as a change. A change cannot begin after its timeout, and raises PeerOutcomeUnknown if it may have executed.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import secrets

@@ -9,8 +9,6 @@ skips has nothing that the other node lacks. If the other node has newer entries
 starts the exchange.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Clients accept any certificate of this authority for any node. It must therefore
 certificate. This module is slow to import.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 This module is slow to import.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 

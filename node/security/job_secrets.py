@@ -1,7 +1,5 @@
 """Encrypt a job's secrets and configs at submission, and decrypt them on the node that runs the job."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import TypeVar
 

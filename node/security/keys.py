@@ -4,8 +4,6 @@ Each line holds one key: 32 random bytes in base64. The first key is used for en
 the changes to the cluster's keys, so the file with the higher version is newer. A file without that line has version 0.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import fcntl

@@ -7,8 +7,6 @@ Encryption uses the first key of the key ring, and decryption tries every key. T
 removed since the agent started, because a task that is starting or a delayed message can still hold an old ciphertext.
 """
 
-from __future__ import annotations
-
 import hmac
 import os
 

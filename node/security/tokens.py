@@ -9,8 +9,6 @@ becomes invalid when it expires, when it is revoked (see node/store/token_regist
 the cluster's key ring.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import hashlib

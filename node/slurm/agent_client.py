@@ -5,8 +5,6 @@ request. This client therefore uses neither, and sends one request per connectio
 token is needed, it falls back to the client of the `fofoca` command.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sys

@@ -1,7 +1,5 @@
 """Present the cluster's settings as Slurm's tree of accounts and associations."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 

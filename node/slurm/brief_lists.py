@@ -1,7 +1,5 @@
 """Request only the common fields of listed jobs if a command needs no others. This halves the size of a long list."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 _OF_JOB = (

@@ -1,7 +1,5 @@
 """The cluster's name in the output of Slurm's commands, which equals a job's SLURM_CLUSTER_NAME."""
 
-from __future__ import annotations
-
 from functools import cache
 
 

@@ -1,7 +1,5 @@
 """Present each component of a heterogeneous job as a job of its own, which consists of some of the gang's members."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import Any, cast
 

@@ -4,8 +4,6 @@ A plain job or a gang has one row. An array has one row per started element, plu
 never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from fofoca.documents import (

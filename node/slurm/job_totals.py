@@ -1,7 +1,5 @@
 """Add up the tasks and resources of a flexible gang, whose request per node is only a minimum."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple

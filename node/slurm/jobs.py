@@ -1,7 +1,5 @@
 """One row of a job listing, with Slurm's names for states and reasons. `job_listing.py` builds the rows."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """Derive Slurm's reason, such as `QOSMaxJobsPerUserLimit`, from the limit that blocks or rejects a job."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

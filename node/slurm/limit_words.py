@@ -3,8 +3,6 @@
 `sacctmgr` and the import of a Slurm site both use this table. Each word has Slurm's meaning or is refused.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Mapping

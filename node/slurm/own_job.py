@@ -4,8 +4,6 @@ A rerun has the Slurm variables of its first job, which has finished. `scontrol 
 commands must act on the rerun instead.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Write many settings to a cluster, after checking all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 

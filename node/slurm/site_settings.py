@@ -1,7 +1,5 @@
 """The cluster settings that change how the Slurm commands behave."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cached_property, partial
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Fetch the steps of jobs for Slurm's commands, and warn about every job whose steps are incomplete."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from fofoca.documents import TaskStepsDocument

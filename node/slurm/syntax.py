@@ -4,8 +4,6 @@ The syntax follows the manual pages of sbatch, squeue and scontrol. Host lists a
 node/base/notation/.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Keep a node's replica and etcd in step, in a highly available cluster (see cluster/store/quorum.py)."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """A node's replica of the cluster objects, with its file and the components that follow its changes."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

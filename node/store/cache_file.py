@@ -1,7 +1,5 @@
 """The SQLite file in which a node stores its replica of the cluster objects. All calls block."""
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Iterator, Mapping

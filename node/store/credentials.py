@@ -1,7 +1,5 @@
 """The cluster's own encrypted values, such as the passwords of backup repositories and the keys of certificates."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from cluster.store.quorum import Change

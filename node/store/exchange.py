@@ -1,7 +1,5 @@
 """Send cluster objects to other nodes, and repair the differences that remain (see cluster/store/repair.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable
 
 import trio

@@ -1,7 +1,5 @@
 """The store's table of the settings in node/config/host_settings.py."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -3,8 +3,6 @@
 Key rotation, pruning and backups read these declarations (see `maintenance.py`), so they need no list of kinds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property

@@ -1,7 +1,5 @@
 """The duties that concern all kinds of objects: key rotation, protection from pruning, and backups."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import TypeVar
 

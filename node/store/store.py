@@ -8,8 +8,6 @@ There are two ways to write:
   quorum, such as a revocation. It is applied at once and becomes durable as soon as possible.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial

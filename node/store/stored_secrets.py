@@ -3,8 +3,6 @@
 A job receives a copy of a secret when it is accepted, so the nodes that run it do not need this store.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """The list of suspended users."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import Annotated

@@ -7,8 +7,6 @@ await hosts.update("n1", lambda host: replace(host, retired=True))
 await store.commit(hosts.change("n1", retire), hosts.change("n2", retire))
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Generic, TypeVar

@@ -6,8 +6,6 @@ it can be listed. A token that was created without access to the cluster is list
 Revocations are cluster objects. The file has a copy of them, for an agent that is still waiting for etcd.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 

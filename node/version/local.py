@@ -1,7 +1,5 @@
 """This host's copy of the cluster version, which the agent needs before it opens its ledger or joins gossip."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from cluster.gossip.config import GREETING_PROTOCOL

@@ -4,8 +4,6 @@ A rise spreads by gossip, because each agent announces its active version. The c
 hosts that return alone and for backups, and holds the operator's hold.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Collection
 
 import msgspec

@@ -3,8 +3,6 @@
 An agent announces its versions as the range of its gossip protocols.
 """
 
-from __future__ import annotations
-
 from cluster import Member
 from cluster.gossip.config import GREETING_PROTOCOL
 from cluster.gossip.wire import Alive

@@ -1,7 +1,5 @@
 """Choose the node for a volume that is new, imported or moved, so that the workloads that mount it can run."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence

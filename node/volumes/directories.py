@@ -5,8 +5,6 @@ the same path on a reinstalled host. The registry therefore records the fingerpr
 directory at that path counts as the volume only if it has files, which means that an operator has restored them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import stat

@@ -1,7 +1,5 @@
 """Find the user volumes that grow while their disk is almost full."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.host.disk_usage import usage_by_directory

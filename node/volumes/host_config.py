@@ -1,7 +1,5 @@
 """The host volumes and the gateway settings that apply to this host now: the cluster's, overridden by its file."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 

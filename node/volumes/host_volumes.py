@@ -4,8 +4,6 @@ A share that is not mounted leaves an ordinary directory behind, in which jobs w
 therefore remembers the file system on which it last found each volume, and compares its `homes` with the other hosts'.
 """
 
-from __future__ import annotations
-
 import os
 import secrets
 import zlib

@@ -1,7 +1,5 @@
 """Check a spec's root volume, and complete a spec with volumes for its image's `VOLUME` paths."""
 
-from __future__ import annotations
-
 import re
 import zlib
 from collections.abc import Sequence

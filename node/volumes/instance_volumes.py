@@ -4,8 +4,6 @@ Such a volume is a hidden directory beside its owner's user volumes, and counts 
 after the instance's job, so a restart finds it again. It is not registered, and never keeps an instance on its node.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable, Iterable
 from pathlib import Path

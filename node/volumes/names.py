@@ -1,7 +1,5 @@
 """Decide whether the name in a mount refers to a host volume or to a user volume."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from itertools import chain
 

@@ -5,8 +5,6 @@ been lost or hidden, so its site fails instead of starting without its data. All
 one node, so that the program runs once, and no site starts in a home that the program has not finished.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Choose the node of a user volume. `destinations.py` ranks the candidates, and each one confirms its quota."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 

@@ -4,8 +4,6 @@ A task's volumes must be on one node. Services that share a volume therefore for
 group need a node that can run each of its services.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """The setting `volumes/NAME`. Clients import it without the store."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scheduler.model.job import Constraint

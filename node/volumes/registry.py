@@ -4,8 +4,6 @@ It is replicated to all nodes and is available while that node is unreachable. A
 with an empty volume elsewhere because the location of its data was unknown.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Container
 from itertools import count

@@ -5,8 +5,6 @@ lost as much space as the volume may still take. A container that exceeds its li
 until its limit is raised or its files are smaller.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterable
 from pathlib import Path

@@ -4,8 +4,6 @@ Each host publishes a `Directory`. If they differ, the hosts with the most plaus
 that are equally plausible, such as a separate one on each host, exclude no host.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import zlib

@@ -3,8 +3,6 @@
 They are in the owner's directory, so that they count towards the owner's quota and can be renamed into place.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import secrets

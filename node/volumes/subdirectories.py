@@ -1,7 +1,5 @@
 """Detect mounts of a subdirectory that a user volume does not have, which usually means that its name is mistyped."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One export, import, move or copy of a volume, and the worker processes that read and write its files."""
 
-from __future__ import annotations
-
 import enum
 import secrets
 import subprocess

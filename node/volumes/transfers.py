@@ -8,8 +8,6 @@ entry that names the target, and the target installs its copy when it receives t
 copy only after the target has confirmed this. A failure at any point therefore leaves at least one complete copy.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable

@@ -11,8 +11,6 @@ or an empty one has replaced it, because the host was reinstalled or a disk is n
 tasks then wait until the directory is back or the owner removes the volume.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import Counter

@@ -4,8 +4,6 @@ Every event that carries both times resynchronizes the offset, so corrections of
 time is used only for dates, never for decisions that affect safety.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 

@@ -25,8 +25,6 @@ These protect the node and its services, and wait for at most `STALL_S`:
 - Events that report this node's own measurements.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Monotonic counters of the scheduler's activity since the agent started, for monitoring."""
 
-from __future__ import annotations
-
 import enum
 
 

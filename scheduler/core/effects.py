@@ -4,8 +4,6 @@ Each call of `Scheduler.handle` creates one `Effects` and returns its `outcome`.
 changes to the same object emit the final value just before `outcome` is called.
 """
 
-from __future__ import annotations
-
 from scheduler.core.counts import Count
 from scheduler.model.actions import Action, Change, Delete, JobChanged, Outcome, Put, Send
 from scheduler.model.codec import encode

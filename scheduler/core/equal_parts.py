@@ -3,8 +3,6 @@
 Decoding creates new objects for each job's script, constraints and request, although a backlog has few different ones.
 """
 
-from __future__ import annotations
-
 from typing import Any, TypeVar
 
 import msgspec

@@ -33,8 +33,6 @@ meta         may_lack_commits   Present if the ledger was restored, repaired or 
 meta         timelines          Timelines, as JSON. The job IDs that this ledger is responsible for.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import TypeVar

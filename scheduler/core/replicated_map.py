@@ -7,8 +7,6 @@ compare digests to find out whether they differ.
 The map performs no I/O.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar

@@ -4,8 +4,6 @@ The interval grows with the cluster size, so that the rate of reports that each 
 same intervals determine when another node's report is stale.
 """
 
-from __future__ import annotations
-
 from scheduler.model.config import SchedulerConfig
 
 IDLE_INTERVAL_FACTOR = 8

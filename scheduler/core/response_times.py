@@ -4,8 +4,6 @@ A timeout that is shorter than the usual response time repeats or discards work 
 load, which delays the responses further.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from statistics import median_low
 

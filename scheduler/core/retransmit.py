@@ -10,8 +10,6 @@ The initial timeout adapts to the peer's recent response times, because spurious
 already busy cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from itertools import islice

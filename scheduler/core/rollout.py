@@ -14,8 +14,6 @@ Old instances stop first if there is no capacity for both, or if both would writ
 The rollout of a new version is aborted if its instances fail repeatedly or make no progress.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass

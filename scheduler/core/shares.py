@@ -5,8 +5,6 @@ thresholds (Choudhury and Hahne, IEEE/ACM Transactions on Networking 6, 1998): a
 the remaining amount gets no more. The number of owners does not need to be known.
 """
 
-from __future__ import annotations
-
 THRESHOLD_FACTOR = 4
 """The threshold as a multiple of the remaining amount. One owner can get 4/5, and each of two owners 4/9."""
 

@@ -3,8 +3,6 @@
 A computation is a generator that yields after each step. One with little data never yields, and completes at once.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator, Iterable
 from itertools import islice
 from typing import TypeVar

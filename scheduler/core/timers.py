@@ -4,8 +4,6 @@ Deletion is lazy. A rescheduled or cancelled timer stays in the heap until it re
 O(log n).
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 

@@ -3,8 +3,6 @@
 If two nodes have different versions of an entry, the higher (version, author) wins. The map has a size limit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol, TypeVar
 

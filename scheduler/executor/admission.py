@@ -7,8 +7,6 @@ Admission also fences attempts. An attempt starts only if it is newer than every
 refused or has finished here. Starting and stopping allocations is the executor's job.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The record of an allocation on this node, shared by all parts of the executing node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from scheduler.core.effects import Effects

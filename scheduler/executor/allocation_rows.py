@@ -3,8 +3,6 @@
 Otherwise, admitting 200 tasks of an array with a 2 MiB environment would be a single commit of 400 MiB.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections import Counter
 

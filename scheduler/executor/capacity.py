@@ -4,8 +4,6 @@ Each live allocation, and each expected gang member, has a reservation with an e
 record the purpose of a reservation. `overcommit/node.py` decides how much may be committed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable
 from math import ceil, inf
 from typing import NamedTuple

@@ -7,8 +7,6 @@ group with the lowest node number. All nodes therefore reach the same verdict.
 Schedules and usage meters also depend on wall clocks. They use `agrees`, which has no grace period.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scheduler.core.clock import WallClock

@@ -11,8 +11,6 @@ escalates in this order:
 Each step emits an event.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from scheduler.core.effects import Effects

@@ -1,7 +1,5 @@
 """Report the CPU time of long-running tasks to their home nodes, so that usage reports include it before they exit."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

@@ -11,8 +11,6 @@ that is using up the remaining space, because most file systems do not enforce t
 The agent reports usage only while free space is low. This module does not access file systems.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scheduler.core.effects import Effects

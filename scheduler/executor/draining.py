@@ -5,8 +5,6 @@ are evicted at once. Batch tasks may run to completion, or until the deadline if
 what happens to its tasks, and this node repeats the request until it is instructed to stop them.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from math import inf
 

@@ -7,8 +7,6 @@ A result is stored and retransmitted until the home node confirms it.
 The executor sees only individual attempts. It has no access to whole jobs, queues or the load of other nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from math import inf
 

@@ -22,8 +22,6 @@ This resembles Slurm's suspension by partition priority, except that Slurm never
 `preemption.py` decides which task is frozen for which job.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ allocation, releases it, or lets it expire. A release names the attempt, so a la
 effect.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects

@@ -6,8 +6,6 @@ more than their requests, unless the measurements prove an excess. Without overc
 headroom therefore covers all uncommitted capacity, and does not affect placement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable
 from dataclasses import dataclass
 from math import inf

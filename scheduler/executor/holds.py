@@ -1,7 +1,5 @@
 """Keep capacity on this node free for the highest-ranked pending jobs, as directed by the queue leader."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from dataclasses import dataclass
 from math import inf

@@ -8,8 +8,6 @@ After an agent restart, a service's instances are announced only when the state 
 nodes use the previous announcement.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 

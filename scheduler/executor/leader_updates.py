@@ -4,8 +4,6 @@ Updates are retransmitted until the leader acknowledges them, because capacity t
 while jobs wait. Gossip is the fallback. This module tracks unacknowledged updates and does not build reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scheduler.core.effects import Effects

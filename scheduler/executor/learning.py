@@ -5,8 +5,6 @@ the ledger, so that a restarted agent can continue with it. A digest is gossiped
 nodes that will run similar tasks.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Run tasks of jobs marked `single` only while this node holds a lease for them."""
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.model.actions import RenewLease, StartContainer
 from scheduler.model.messages import BATCH_MAX, LeaseGrant, LeaseRequest

@@ -23,8 +23,6 @@ Under pressure the guard escalates, and emits an event for each step:
 The agent measures memory frequently while `guarded` returns any tasks. This module does not access control groups.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 

@@ -1,7 +1,5 @@
 """The common view of a task on this node, whether it has its own allocation or runs in a range."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

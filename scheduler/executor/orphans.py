@@ -8,8 +8,6 @@ The tasks of a removed home node are also reported as orphans, so that their own
 period, and otherwise run until they exit.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 

@@ -3,8 +3,6 @@
 The helpers let the memory and CPU guards estimate the cost of evicting a task and emit events about it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The report is soft state, which is repeated while the node has any worker. See `scheduler/queue/yielding.py`.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 from scheduler.core.effects import Effects

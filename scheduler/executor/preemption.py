@@ -9,8 +9,6 @@ if it has run for less than `run_min_s`, if its home node is unreachable or rece
 in freeze mode. A partition can exempt all its tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil, inf
 from typing import NamedTuple

@@ -4,8 +4,6 @@ The script's steps receive SIGCONT and SIGTERM at once. The script itself contin
 then stopped as usual. Notices are not durable, so the home node's next request gives a restarted agent a new one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scheduler.core.effects import Effects

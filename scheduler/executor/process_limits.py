@@ -1,7 +1,5 @@
 """Emit an event when a task reaches its process limit. The task itself sees only that `fork` fails."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -8,8 +8,6 @@ The queue leader and the home nodes of this node's tasks get reports directly an
 does not build reports.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ Labels describe a node's capabilities. Every release adds some, and operators ad
 the report are published under a separate key. Capabilities are moved out first, and the operators' labels last.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import NamedTuple

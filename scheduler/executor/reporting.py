@@ -7,8 +7,6 @@ A report is sent directly where it matters: to a home node with each response, a
 admission and release. All other nodes receive it by gossip (see `report_gossip.py`).
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import math

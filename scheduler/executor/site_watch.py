@@ -4,8 +4,6 @@ The measurements are those of overcommit and of the memory guard. They go to eac
 into the node's report. If awake sites leave too little memory, the controllers are requested to move some of them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass

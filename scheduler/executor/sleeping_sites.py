@@ -8,8 +8,6 @@ A site needs capacity for its full request in order to wake, and headroom for it
 no more. Otherwise the container is stopped, and the site's controller starts another one elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import accumulate, islice
 

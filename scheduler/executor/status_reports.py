@@ -1,7 +1,5 @@
 """Periodically send each home node the status of its live allocations, which repairs any lost message."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from scheduler.core.effects import Effects

@@ -8,8 +8,6 @@ The executing node stops an unhealthy task itself, so this works even while the 
 runs no checks and reads no clock.
 """
 
-from __future__ import annotations
-
 import enum
 
 from msgspec.structs import replace

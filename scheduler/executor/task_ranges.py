@@ -4,8 +4,6 @@ Ranges are not stored in the ledger. The workers write journals that outlive the
 all of their entries again. A home node may therefore get a task's outcome twice. This module does not start tasks.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field

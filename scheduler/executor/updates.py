@@ -1,7 +1,5 @@
 """Change the limits of running containers when their jobs are updated."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from math import inf

@@ -4,8 +4,6 @@ Usual votes are not stored, so they continue while the ledger is unavailable. A 
 just voted on every lease. Only the long votes for an agent's restart have a row.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

@@ -4,8 +4,6 @@ Votes extend a lease only while it is valid. Once it has expired, the home node 
 then first collects votes, which prevent a new revocation, and then has the home node confirm every frozen task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from math import inf

@@ -4,8 +4,6 @@ An array element has its own ID. So does a component of a script, whose ID selec
 continues a script also has the IDs of the first job and of its elements, even after that job has left the ledger.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """The form of a job in the archive, and the little that a ledger stores about its archived jobs."""
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable, Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Look up the archives that a home's jobs have produced."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 

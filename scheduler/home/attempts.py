@@ -5,8 +5,6 @@ retransmits admission and stop requests until the nodes respond. Other component
 how to handle its exit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from typing import NamedTuple
 

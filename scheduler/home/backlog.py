@@ -4,8 +4,6 @@ The counts are maintained incrementally, so a submission does not scan the jobs.
 backlog is refused earlier than other owners (see `core/shares.py`).
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from scheduler.core.shares import is_below_threshold

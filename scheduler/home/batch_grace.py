@@ -4,8 +4,6 @@ This is Slurm's SlurmdTimeout. A batch task that restarts loses its work, so it 
 failover agent uses the host's name but has none of its tasks, so its responses do not end the period.
 """
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, State

@@ -1,7 +1,5 @@
 """The home's state of a range that is bound to a node, and its estimate of the run time of a job's tasks."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

@@ -5,8 +5,6 @@ Bin packing favors such a node, because its tasks exit at once and leave it empt
 evidence.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf

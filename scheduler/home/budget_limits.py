@@ -5,8 +5,6 @@ longer limit, because another attempt with the same one would only spend the bud
 time limit are in the ledger, so the wait survives a restart or a failover of the home node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Cancel, hold or release many jobs with one event, which costs one commit and one message to the queue leader."""
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.home.home import Home
 from scheduler.home.job_table import JobTable

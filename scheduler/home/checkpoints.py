@@ -4,8 +4,6 @@ A task's record has the checkpoint from which it would resume, and one spare. In
 spare until the checkpoints of all ranks show the same instant. They are then adopted together, in one commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace

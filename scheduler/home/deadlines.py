@@ -4,8 +4,6 @@ A task needs its minimum time, or else its whole time limit. The home cancels a 
 attempt whose limit would pass the deadline gets a shorter limit, which its node enforces like any other.
 """
 
-from __future__ import annotations
-
 from math import floor, inf
 
 from msgspec.structs import replace

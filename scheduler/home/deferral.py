@@ -1,7 +1,5 @@
 """Find when a job can start if operators' reservations leave it too few nodes now. Such a job is *deferred*."""
 
-from __future__ import annotations
-
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Reservation
 from scheduler.placement.cluster_view import ClusterView

@@ -7,8 +7,6 @@ is then satisfied, and a dependency on its success never will be.
 The semantics are Slurm's. The functions are pure, and `job_watch.py` exchanges the facts between homes.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass

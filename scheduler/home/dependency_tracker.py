@@ -3,8 +3,6 @@
 A job can have thousands of dependencies. A new status therefore evaluates only the dependencies on that job.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Callable
 from itertools import islice

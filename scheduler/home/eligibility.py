@@ -5,8 +5,6 @@ with pending reasons is not sent to the leader or to any node. A job is re-evalu
 never by a scan of all jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from math import inf
 from typing import Any

@@ -4,8 +4,6 @@ A task's own hold or dependency and the array's throttle delay it. These times a
 home can count a task as eligible later than it was.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import deque
 from operator import itemgetter

@@ -3,8 +3,6 @@
 Owners never share a base, so neither storage nor timing reveals another user's variables.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 

@@ -4,8 +4,6 @@ Every pending task has a reason. The explanation covers insufficient resources (
 constraints that exclude nodes, the nodes that accept no tasks, and the job's position in the queue.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from itertools import islice

@@ -1,7 +1,5 @@
 """Explain why a flexible gang does not fit."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import attrgetter
 

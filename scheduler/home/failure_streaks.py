@@ -5,8 +5,6 @@ for which that number is small points to its node. The estimate of p comes from 
 fails everywhere blames no node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import ceil, inf, log
 

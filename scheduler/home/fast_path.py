@@ -4,8 +4,6 @@ This is optimistic concurrency, as in Omega (Schwarzkopf et al., EuroSys 2013). 
 decision, and a task that it refuses goes to the queue leader. `task_actions.py` records and requests the attempts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

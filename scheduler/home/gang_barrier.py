@@ -5,8 +5,6 @@ A node fetches the image, runs the prolog, checks the account and prepares the c
 and informs a restarted home.
 """
 
-from __future__ import annotations
-
 from itertools import chain
 
 from scheduler.core.effects import Effects

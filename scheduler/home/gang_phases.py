@@ -4,8 +4,6 @@ Such a job counts whole gangs, and only rank 0 of each waits in the queue. The r
 it has no node, and stays so if later attempts have fewer members.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 

@@ -14,8 +14,6 @@ whole gang is requeued, provided that no member has finished yet. It restarts on
 have exited, because they may still write to the job's files during their grace period.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import islice, repeat

@@ -17,8 +17,6 @@ These jobs are stopped before they move:
 If only a sleeping host has capacity, any service continues to run until that host is awake.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 
 import msgspec

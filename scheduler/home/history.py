@@ -3,8 +3,6 @@
 Each task has one row, for its last attempt. `earlier_runs`, `held_s` and the mean size include the earlier ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from functools import cache, partial
 from math import inf

@@ -12,8 +12,6 @@ refuses, go to the queue leader. The home maintains these invariants:
 through `task_actions.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Remove the spec fields that matter only while the home node places a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import pairwise
 

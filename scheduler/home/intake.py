@@ -3,8 +3,6 @@
 A rejected submission changes nothing. While no job is waiting, an accepted job is placed immediately.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

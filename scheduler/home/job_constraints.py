@@ -1,7 +1,5 @@
 """The constraints on a job's next task that follow from its other tasks and its earlier attempts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 

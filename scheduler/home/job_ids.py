@@ -7,8 +7,6 @@ eventually stop tasks that no home claims (see `scheduler/executor/orphans.py`).
 A ledger from the first release has no timeline, and treats every ID with its node number as its own.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.core.effects import Effects

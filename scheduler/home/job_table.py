@@ -1,7 +1,5 @@
 """An index of a home's jobs by ID, which also resolves the IDs of array elements (see `model/job_id.py`)."""
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections import defaultdict
 from collections.abc import Callable, Iterable

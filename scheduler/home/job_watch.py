@@ -8,8 +8,6 @@ Only a job's owner may see its status, so watches are keyed by (job, element, ow
 status.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from itertools import islice

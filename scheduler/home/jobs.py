@@ -5,8 +5,6 @@ attempted exist only as ranges (see `untried.py`), so a pending array of a milli
 No event for one task iterates over all tasks of the job.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence

@@ -8,8 +8,6 @@ The ledger has one row per number. A node that was removed or has expired keeps 
 number, but is no longer expected to return.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.core.effects import Effects

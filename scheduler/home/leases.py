@@ -14,8 +14,6 @@ again. If another node can take over the home (with etcd), the home grants lease
 The successor counts from the takeover, as after a restart.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from math import inf
 

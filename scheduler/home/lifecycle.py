@@ -4,8 +4,6 @@ Users see only `State`. Internally, `pending` has three phases: waiting for plac
 admitted but not started. A step that is not in the table raises IllegalTransition and changes nothing.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

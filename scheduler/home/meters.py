@@ -9,8 +9,6 @@ Until an attempt exits, its time is the home's estimate from the monotonic clock
 last interval, so the total does not depend on message delays, clock differences or restarts of the home.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from itertools import islice
 

@@ -5,8 +5,6 @@ so a real failure is handled without delay. The next attempt fences the missing 
 attempt is still the task's latest one, and can be reinstated without accepting a second result.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects

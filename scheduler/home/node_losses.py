@@ -1,7 +1,5 @@
 """Give up the attempts on an unreachable node when its grace period or their leases expire, and explain the wait."""
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

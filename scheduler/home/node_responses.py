@@ -5,8 +5,6 @@ attempt receives a stop request. `restart_policy.py` decides the next step after
 gangs.
 """
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.home import checkpoints
 from scheduler.home.fast_path import FastPath

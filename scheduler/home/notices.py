@@ -4,8 +4,6 @@ Some steps are not recorded in the ledger, so a restarted home repeats them. Rep
 `Job.resumed`).
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects

@@ -1,7 +1,5 @@
 """Give the rerun of a script the identity of its first job, as a requeued job has in Slurm."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.home.job_table import JobTable

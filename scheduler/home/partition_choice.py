@@ -4,8 +4,6 @@ Each attempt records its partition. The job's spec names one too, for the API. A
 names its preferred open partition, and any other job moves to the one in which it starts.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Explain why a job with several partitions waits in each of them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from copy import copy
 

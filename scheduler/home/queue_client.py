@@ -5,8 +5,6 @@ to every new leader. It also tracks through gossip whether any job is waiting in
 not bypass the queue.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping
 from copy import copy

@@ -1,7 +1,5 @@
 """The state of the exchange between a job's home and the queue leader."""
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

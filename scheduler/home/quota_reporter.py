@@ -1,7 +1,5 @@
 """Sum the quota usage of a home's jobs, and report it to the queue leader whenever it changes."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Hashable, Iterable, Iterator
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ The attempt is marked as leaving in the ledger and then stopped. When its result
 task again. The attempt does not count toward `attempts_max`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -4,8 +4,6 @@ A rerun is a new job, because results are final. A dependency or an input keeps 
 did not succeed there counts with the first rerun in which it did.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from scheduler.home.dependencies import JobProgress, has_exited, progress_of, progress_of_task

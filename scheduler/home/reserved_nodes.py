@@ -4,8 +4,6 @@ The home checks at every start and end of a reservation, and repeats the check w
 never stopped for a reservation unless another node has capacity for it. Batch tasks run to completion.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

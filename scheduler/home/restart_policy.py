@@ -5,8 +5,6 @@ All rules for restarts and retries are in one table. `classify_exit` determines 
 and `gangs.py` applies it to a whole gang. `budget_limits.py` and `next_memory` have the only exceptions.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left
 

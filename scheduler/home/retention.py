@@ -4,8 +4,6 @@ A job's row is deleted first, and its task rows follow in batches. A crash in be
 which the next start removes. It never leaves a job whose tasks wrongly appear to be unattempted.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Callable, Container, Iterator
 

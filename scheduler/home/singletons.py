@@ -9,8 +9,6 @@ Unreachable homes are not waited for, so one job can run on each side of a netwo
 After a restart, the homes are queried again, and those that gossip has not reported yet get `lost_grace_s` to appear.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from itertools import islice
 from math import inf

@@ -4,8 +4,6 @@ The components decide what happens to a task. This module records the change in 
 publishes the events.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Determine when each task became eligible, so that reports count only the wait for capacity as waiting."""
 
-from __future__ import annotations
-
 from scheduler.home.eligible_times import EligibleTimes
 from scheduler.home.jobs import Job
 

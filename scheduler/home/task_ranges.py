@@ -5,8 +5,6 @@ the node reports that one has started. From then on, that task is a regular task
 worthwhile, how long it is, and when to shorten it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import count
 from math import inf

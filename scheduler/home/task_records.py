@@ -3,8 +3,6 @@
 The record of a succeeded task is rarely read. It changes only if the result of an earlier attempt arrives late.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache

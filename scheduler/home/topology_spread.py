@@ -5,8 +5,6 @@ receives the rules as constraints, and may not yet see the effect of its own dir
 that would violate a rule.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 from scheduler.home.jobs import Job

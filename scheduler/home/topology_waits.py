@@ -1,7 +1,5 @@
 """Relax a gang's mandatory topology rule to a preference once the gang has waited for `within_wait_s`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace

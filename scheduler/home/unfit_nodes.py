@@ -4,8 +4,6 @@ Exclusions are per job and use exponential backoff. They are not durable, so a r
 `restart_policy.py` decides what happens to the failed attempt.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import islice
 

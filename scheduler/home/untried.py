@@ -4,8 +4,6 @@ Each task is open (it can be attempted), held, or locked (it waits for the corre
 tasks are handed out in order.
 """
 
-from __future__ import annotations
-
 from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_ranges, union_ranges
 
 

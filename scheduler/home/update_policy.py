@@ -1,7 +1,5 @@
 """Apply the cluster's settings and quotas to an update of a job. `updates.py` then carries the update out."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.home.jobs import Job

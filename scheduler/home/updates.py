@@ -11,8 +11,6 @@ As in Slurm, only operators may extend the time limit of running tasks, because 
 planned around it.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field

@@ -9,8 +9,6 @@ times the interval's length. An exclusive task is charged for what it gets of it
 when they are read, and the stored counters do not.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import chain

@@ -4,8 +4,6 @@ A year of 10,000 users has millions of rows. Past days are therefore stored enco
 steps. Fair share and budgets then read one sum for each user.
 """
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator, Mapping
 from math import inf

@@ -3,8 +3,6 @@
 An owner can never release an operator's hold. The functions are pure and return the new field values.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from scheduler.home.jobs import Job

@@ -1,7 +1,5 @@
 """Move waiting jobs to the new node of a user volume that was moved, or deleted and created again."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from scheduler.core.effects import Effects

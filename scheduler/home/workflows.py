@@ -5,8 +5,6 @@ after its step. A rerun submits new jobs and never changes a finished one. The n
 current job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from graphlib import TopologicalSorter
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A node's row lists all terms under which it may hold the lease. The row is commi
 a restarted home or a failover agent asks the right witnesses.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from math import inf

@@ -7,8 +7,6 @@ Start with `job.py` (`JobSpec`), `task.py` (`Allocation`, `Result`) and `report.
 The public names `JobSpec`, `Report` and `Resources` are imported lazily, on first access.
 """
 
-from __future__ import annotations
-
 from importlib import import_module
 from typing import TYPE_CHECKING
 

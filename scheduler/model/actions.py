@@ -1,7 +1,5 @@
 """The scheduler's output: ledger changes, actions for the driver to execute, and the `Outcome` that holds both."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from typing import Literal, NamedTuple
 

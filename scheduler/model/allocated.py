@@ -5,8 +5,6 @@ attempt's layout records. An exclusive task gets more than it requested. The hom
 and the container's limits, quotas, charges and all reports read it there.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec

@@ -5,8 +5,6 @@ placeholder inside one argument, and is not parsed again. Placeholders in the co
 refused, because the interpreter would execute the value.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 

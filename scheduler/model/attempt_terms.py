@@ -1,7 +1,5 @@
 """The partition in which an attempt runs, and the parts of its spec that follow from that partition."""
 
-from __future__ import annotations
-
 import msgspec
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The checkpoints of `--checkpoint-every`, as nodes report them and as home nodes record them."""
 
-from __future__ import annotations
-
 import msgspec
 
 QUIET_S = 5.0

@@ -10,8 +10,6 @@ A gate names the number of the version that introduced its feature, as in `versi
 `cluster/version.py` decides when the active version rises.
 """
 
-from __future__ import annotations
-
 from scheduler.model.errors import OperationNotAllowed
 
 RELEASES = {

@@ -1,7 +1,5 @@
 """Encode the items of `messages.py` into size-limited messages between nodes, and decode them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Set
 from functools import reduce
 from operator import or_

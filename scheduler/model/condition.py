@@ -4,8 +4,6 @@ The condition supplements the task's state and is not stored in the ledger. The 
 change, and again in each full `AllocationStatus` report. A lost update is therefore repaired by the next full report.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import Annotated
 

@@ -3,8 +3,6 @@
 Constraints between settings are checked on construction, so the scheduler never runs with an invalid combination.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ During an upgrade, the previous release reads what this one stores and sends. It
 settings, even at their defaults. Every encoding for a ledger or for another node must therefore use an `Encoder`.
 """
 
-from __future__ import annotations
-
 from functools import cache
 from typing import Any, TypeVar, get_args
 

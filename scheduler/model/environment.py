@@ -5,8 +5,6 @@ environment as a *base*, and each job's row has only its differences. In memory 
 its variables.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 from itertools import chain

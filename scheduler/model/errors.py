@@ -3,8 +3,6 @@
 If the state machine raises one of these exceptions, its state is unchanged.
 """
 
-from __future__ import annotations
-
 from scheduler.model.reasons import Limit
 
 

@@ -10,8 +10,6 @@ delayed, and the state machine retransmits the important ones.
 In events that have a `by` field, it is the name of the requesting user and appears in the event log.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Derive a task's evictions and its memory peak from its durable record."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Expand the placeholders in the names of a script's files. Commands use this module, so it must not import msgspec."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

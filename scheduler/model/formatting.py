@@ -1,7 +1,5 @@
 """Formatting helpers for user-facing text: sizes, durations, abbreviated lists and spelling suggestions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import islice
 

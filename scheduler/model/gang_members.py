@@ -1,7 +1,5 @@
 """Locate the members of a running gang."""
 
-from __future__ import annotations
-
 from itertools import accumulate, pairwise
 
 from scheduler.model.task import Allocation

@@ -1,7 +1,5 @@
 """The rows of the option table (`options.py`) that describe a gang."""
 
-from __future__ import annotations
-
 from scheduler.model.option_row import API_ONLY, CORES, FLAG, SIZE, TIME, Option, many, number, text
 
 GANG = (

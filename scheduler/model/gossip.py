@@ -1,7 +1,5 @@
 """The values that a scheduler publishes by gossip, and the conversion of gossip updates into scheduler events."""
 
-from __future__ import annotations
-
 from typing import TypeVar, cast
 
 import msgspec

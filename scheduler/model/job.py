@@ -7,8 +7,6 @@ An immutable value can only refer to older values, so the types in this package 
 exempts them from cycle detection, which takes most of a second with 100,000 jobs in memory.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_right
 from collections.abc import Sequence

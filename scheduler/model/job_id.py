@@ -11,8 +11,6 @@ As in Slurm, array elements have job IDs too. The home reserves one consecutive 
 array's ID, and the other elements have the IDs that follow it.
 """
 
-from __future__ import annotations
-
 SHORT_NUMBER_MAX = 999
 """The highest node number that the first release supports."""
 NODE_NUMBER_MAX = 10_999

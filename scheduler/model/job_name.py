@@ -1,7 +1,5 @@
 """Derive a job's name from free text, such as a program's name or a Slurm job name."""
 
-from __future__ import annotations
-
 import re
 
 NAME_LENGTH_MAX = 63

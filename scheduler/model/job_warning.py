@@ -4,8 +4,6 @@ A warning reports a delay, a cost or advice, and is created by the function for 
 or lost, refuse the request with a `Risk` instead. `fofoca/warning_kinds.py` is the same for the clients.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Sequence
 from typing import Any, NewType

@@ -4,8 +4,6 @@ This is the reverse of `migrations.py`. Snapshots use this form because old comm
 store their allocations in it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from typing import TypeVar
 

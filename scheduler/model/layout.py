@@ -4,8 +4,6 @@ This module works on counts alone and has few imports, because `srun` uses it fo
 resources and counts.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from math import gcd

@@ -1,7 +1,5 @@
 """The rows of the option table (`options.py`) that describe a task's additional limits."""
 
-from __future__ import annotations
-
 from scheduler.model.option_row import FLAG, SIZE, TEMPLATE, Option, many, number, text
 
 LIMITS = (

@@ -10,8 +10,6 @@ Each docstring starts with the direction of the item. "Node" is the executing no
 *directive* is the leader's instruction to place or preempt tasks, and is identified by (`epoch`, `directive_id`).
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Annotated
 

@@ -8,8 +8,6 @@ Every migration leaves current data unchanged. Readers therefore call `upgrade` 
 know which release wrote it. `label_form.py` has the opposite direction.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator, Sequence
 from hashlib import blake2b

@@ -5,8 +5,6 @@ two nodes claim the same number concurrently, the node with the earlier boot epo
 either node accepts jobs. The losers share out the free numbers in the same order, so that they do not collide again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 

@@ -5,8 +5,6 @@ scheduling. The text of a notice is a phrase that starts with the event itself. 
 see events.py.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

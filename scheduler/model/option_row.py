@@ -1,7 +1,5 @@
 """The row type of the option table in options.py, and the syntax of option values."""
 
-from __future__ import annotations
-
 import enum
 from typing import NamedTuple
 

@@ -10,8 +10,6 @@ The CLI starts without importing msgspec, so this module must not import the str
 tests/node/cli/test_option_table.py checks that the table and the structs match.
 """
 
-from __future__ import annotations
-
 from scheduler.model.gang_options import GANG
 from scheduler.model.limit_options import LIMITS
 from scheduler.model.option_row import (

@@ -3,8 +3,6 @@
 The home node recognizes interactive jobs by these texts. Released clients send them too, so they must not change.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 if TYPE_CHECKING:

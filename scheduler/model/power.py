@@ -11,8 +11,6 @@ until it has rebooted, an operator wakes it, or the retry time has passed.
 Every change is a compare-and-swap of one record. `scheduler/power/` decides the changes.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Mapping
 from typing import Any

@@ -3,8 +3,6 @@
 They hold the task indices of arrays, where a million consecutive numbers take one entry.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache

@@ -3,8 +3,6 @@
 The Slurm commands import this module, so it must stay quick to import.
 """
 
-from __future__ import annotations
-
 Limit = tuple[str, str]
 """A quota and its dimension, such as ("qos/short", "job-time"). See scheduler/settings/quotas.py."""
 

@@ -1,7 +1,5 @@
 """The input and the result of the rebalancing planner, and the events that carry out a plan."""
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

@@ -4,8 +4,6 @@ The parts of a spec and the settings reject unknown fields, and enums reject unk
 it would stop a client that only summarizes or simulates the records of a newer release. Never run a reduced record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache

@@ -4,8 +4,6 @@ The command lines of 0.6 and 0.7 decode the records in backups and snapshots, an
 release. Agents therefore reduce those records to these names (`reduction.py`). Never add a name here.
 """
 
-from __future__ import annotations
-
 _NAMES = {
     "Account": """users shares tasks_max cpu_milli_max memory_bytes_max jobs_max parent qos default_qos description
         organization members_only coordinators shares_parent resources_max running_jobs_max submitted_jobs_max

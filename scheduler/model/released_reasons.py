@@ -5,8 +5,6 @@ tags have no such field, and `reasons.py` still writes them: another user's job,
 operator's reason in an event. Released agents and clients read them.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """The node report, which describes a node's capacity, its free resources and its expected releases."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -5,8 +5,6 @@ variables, and their agents read them from the job's environment. `with_sizing` 
 and no other part of the scheduler reads these variables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from msgspec.structs import replace

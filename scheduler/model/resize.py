@@ -3,8 +3,6 @@
 Updates, reruns and retries all use `resized`. A script's `sizing` determines which amounts follow the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from fractions import Fraction
 from math import ceil

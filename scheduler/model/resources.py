@@ -1,7 +1,5 @@
 """Resource amounts (CPU, memory and extra resources), and the names of the built-in extra resources."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 import msgspec

@@ -3,8 +3,6 @@
 A request is refused unless it accepts each of its risks. A person on a terminal is asked instead.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The limits and variable names of an array's table. Commands use this module, so it must not import msgspec."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """A controller's claim to start a schedule's run. In a highly available cluster, etcd grants one claim per run."""
 
-from __future__ import annotations
-
 import msgspec
 
 KIND = "schedule-runs"

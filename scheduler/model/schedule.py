@@ -3,8 +3,6 @@
 Schedules are replicated to every node. scheduler/schedules/times.py parses the time expressions.
 """
 
-from __future__ import annotations
-
 import enum
 
 import msgspec

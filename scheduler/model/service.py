@@ -4,8 +4,6 @@ An instance is a job with one task (see `JobSpec.service`). The definition is re
 the instances. Each node reports the instances that it runs.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from typing import Annotated

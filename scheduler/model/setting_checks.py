@@ -1,7 +1,5 @@
 """Validate the name and the value of one cluster setting."""
 
-from __future__ import annotations
-
 import re
 
 from scheduler.model.settings import (

@@ -8,8 +8,6 @@ later version wins. A removed entry remains as a tombstone for some time, so tha
 This module defines only the values. scheduler/core/versioned_map.py merges them.
 """
 
-from __future__ import annotations
-
 import enum
 from typing import TypeVar, get_args
 

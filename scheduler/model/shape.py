@@ -4,8 +4,6 @@ Feasibility, placement, reservations and preemption all call `Shape.slots`, with
 capacity. `layout.py` then chooses among the nodes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A site is a single-task job that the gateway starts, freezes, thaws and stops on
 Several instances of one application are separate sites that share host names.
 """
 
-from __future__ import annotations
-
 import enum
 from types import MappingProxyType
 

@@ -3,8 +3,6 @@
 The places to convert are derived from the structs' annotations, so a new struct that contains a spec needs no code.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache
 from typing import Any, TypeVar, get_args

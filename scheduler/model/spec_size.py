@@ -1,7 +1,5 @@
 """Limit the size of a job spec. A refusal names the part that is too large."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The input and the result of a forecast of start times. `sim.planning.starts` computes it in a child process."""
 
-from __future__ import annotations
-
 import zlib
 
 import msgspec

@@ -1,7 +1,5 @@
 """The names that make a service and its volumes a system container. The command line imports this module."""
 
-from __future__ import annotations
-
 _PREFIX = "container."
 ROOT_LAYER = "rootfs"
 """The directory of a root volume that holds the changes to the image. LXC uses `work` beside it."""

@@ -1,7 +1,5 @@
 """The data types of tasks and their attempts: IDs, allocations, endpoints, results and records."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

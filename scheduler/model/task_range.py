@@ -8,8 +8,6 @@ becomes a regular allocation. Second, a range starts tasks only for a short time
 queue and its unstarted tasks return to the home.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -11,8 +11,6 @@ ID. A home is responsible only for the timelines that its ledger records.
 The design follows PostgreSQL's timelines, which distinguish the histories of a restored database.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Annotated, NamedTuple

@@ -1,7 +1,5 @@
 """The totals of resource usage, as a ledger and the cluster store hold them."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from operator import add
 

@@ -1,7 +1,5 @@
 """Apply the rules of the option table to a spec: the cluster version that it needs, and its fast paths."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import cache
 from typing import Any

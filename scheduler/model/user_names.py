@@ -4,8 +4,6 @@ A user name is case-sensitive. It is part of keys and paths, so it never contain
 or whitespace.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 

@@ -4,8 +4,6 @@ Validation raises InvalidSpec with the field, its value and the valid values. It
 any node. A job that requests more memory than any node has is accepted, and stays pending with that reason.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Rules for jobs that use user volumes: the constraint that pins them to the volumes' node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scheduler.model.job import Constraint, JobSpec, Operator

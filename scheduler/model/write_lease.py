@@ -7,8 +7,6 @@ The home node chooses the lease's *witnesses*, and the node renews the lease wit
 witnesses form a group in which a majority can renew, so any larger half of the witnesses can prevent a renewal.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

@@ -16,8 +16,6 @@ This module is pure arithmetic on steps of equal length, with no access to the n
 state is bounded.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Sequence
 from math import exp, log, sqrt
 from statistics import fmean, pstdev

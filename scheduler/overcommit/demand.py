@@ -4,8 +4,6 @@ Short tasks are not measured individually, but the node's total includes them. T
 task explains is divided among the other reservations, in proportion to their requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping, Sequence
 
 from scheduler.model.events import TaskUse

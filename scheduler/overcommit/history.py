@@ -5,8 +5,6 @@ nodes start from it, and other nodes can predict a task's usage without having r
 extended only by appending fields.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Iterable
 from statistics import fmean

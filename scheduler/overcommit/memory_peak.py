@@ -9,8 +9,6 @@ Memory that the kernel can reclaim at any time (the page cache) is not counted. 
 bytes.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Mapping
 from typing import NamedTuple

@@ -10,8 +10,6 @@ from limits that are below requests, from swap, and from the risk that the opera
 Agents and simulations share this code. It has no access to messages, the ledger or clocks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Mapping
 from dataclasses import dataclass
 from math import sqrt

@@ -6,8 +6,6 @@ closest relatives, on this node or on others, until its own history outweighs th
 Memory use is bounded. Only live tasks are tracked, and groups of relatives are evicted least recently used first.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
 from hashlib import blake2b

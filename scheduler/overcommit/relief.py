@@ -10,8 +10,6 @@ The agent stops only tasks of the first two groups, with `choose_victim`. The ke
 and `task_kernel_score` gives it the order. This module is pure, so agents and simulations make the same choice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ A node with few free addresses publishes their number among its affinity tags. W
 need an address have a constraint on that tag. Addresses therefore cost nothing in placement while they are plentiful.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable
 

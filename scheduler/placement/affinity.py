@@ -7,8 +7,6 @@ A gossiped report has space for only a few tags, and prefers those of jobs with 
 all tags directly, and places every job that its home could not. The executing node checks all of them again.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Iterator, Mapping
 from functools import lru_cache

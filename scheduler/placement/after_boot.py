@@ -1,7 +1,5 @@
 """Find the capacity that a task gets after a boot, if no running host has any now."""
 
-from __future__ import annotations
-
 from scheduler.model.job import Constraint
 from scheduler.model.power import PowerState
 from scheduler.model.resources import Resources

@@ -14,8 +14,6 @@ pseudo-randomly in O(log n).
 The index identifies a node only by its *slot* number. An entry is one integer that packs (level, ring position, slot).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Callable, Iterator, Sequence
 

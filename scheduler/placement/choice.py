@@ -6,8 +6,6 @@ the rest. The engine's indexes cover only the static properties of nodes, so the
 that the engine proposes.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Iterable, Mapping

@@ -5,8 +5,6 @@ that a view that is a few seconds old does not hand out the same capacity twice.
 double bookings, because every node decides about its own resources.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Container, Hashable, Iterable, Iterator, Mapping
 from math import inf

@@ -4,8 +4,6 @@ The job's own request is a lower bound for every member. The sizes travel with t
 rule (see `topology.py`). A choice of nodes for such a gang is always in rank order.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache

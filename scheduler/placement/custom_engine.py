@@ -1,7 +1,5 @@
 """The placement engine for an operator's own policy. No index can predict its scores, so it scores every candidate."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Container
 from heapq import heapify, heappop, heappush, nsmallest

@@ -4,8 +4,6 @@ The function receives only immutable values, and only nodes on which the task ma
 node or violate a constraint.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from math import isnan
 from typing import NamedTuple

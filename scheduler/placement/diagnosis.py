@@ -4,8 +4,6 @@ Users poll for these explanations, and a scan of 10,000 nodes takes tens of mill
 until about one percent of the nodes have changed. In a small cluster, it is always exact.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

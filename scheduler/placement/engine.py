@@ -12,8 +12,6 @@ nowhere is not searched again until capacity grows somewhere. The engine tracks 
 takes during one search. The caller is responsible for claims.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from operator import attrgetter
 

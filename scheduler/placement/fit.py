@@ -3,8 +3,6 @@
 The home, the leader, the executing node, the simulator and dry runs all use these functions, so they always agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec

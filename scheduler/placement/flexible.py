@@ -3,8 +3,6 @@
 The gang's shape travels with its job's constraints, like a topology rule (see `topology.py`).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache

@@ -1,7 +1,5 @@
 """Choose the nodes of any kind of gang: uniform, heterogeneous or flexible."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from itertools import repeat
 

@@ -13,8 +13,6 @@ nearest to the seed on the ring (as in consistent hashing, Karger et al. 1997). 
 from the seed's position, and the row caches the amounts that none of its nodes has.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
 from heapq import merge

@@ -6,8 +6,6 @@ because nodes fetch the images that they lack. Locality is part of the score rat
 waits for a full node that has its image.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 GOSSIP_KEY = "images"

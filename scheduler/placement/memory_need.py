@@ -7,8 +7,6 @@ has their labels, so a leader of an older release considers a rule that it does 
 as it does for any large job, and later jobs cannot starve the task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -1,7 +1,5 @@
 """Estimate the number of nodes that a flexible gang needs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec

@@ -1,7 +1,5 @@
 """One node in the cluster view: its membership state, its latest report and the local claims on it."""
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Hashable

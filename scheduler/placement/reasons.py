@@ -5,8 +5,6 @@ hundred, only the deciding node and the headroom are recorded. A full reason wou
 each task.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 from scheduler.model.job import Constraint

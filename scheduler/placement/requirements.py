@@ -5,8 +5,6 @@ labels with comma-separated values, such as `limits` (kernel and runtime feature
 operator has defined). They advertise numeric maximums as `max.NAME`, which is absent if there is no maximum.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from operator import attrgetter

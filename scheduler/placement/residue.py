@@ -13,8 +13,6 @@ highest demand enter a table of `CELLS` by `CELLS`. The table is first built aft
 doubling intervals of at most `REBUILD_INTERVAL_MAX` requests.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 

@@ -3,8 +3,6 @@
 The rounding keeps all levels stable when one node has slightly more memory.
 """
 
-from __future__ import annotations
-
 from scheduler.model.resources import Resources
 from scheduler.placement.bucket_index import FRACTION_BITS
 

@@ -21,8 +21,6 @@ directly. The other policies score a shortlist, which has the fullest fitting no
 CPU.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from math import sqrt

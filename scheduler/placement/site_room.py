@@ -6,8 +6,6 @@ move. Other jobs are placed without regard to these peaks.
 The preference has the form of a soft constraint, like those of `memory_need.py`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scheduler.model.job import Constraint, Operator

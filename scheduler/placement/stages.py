@@ -7,8 +7,6 @@ Each stage has its own `PlacementEngine`, and a cluster without GPUs whose headr
 the main one. The other engines are created and updated only when a search reaches them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 

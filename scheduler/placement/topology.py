@@ -6,8 +6,6 @@ all choose a gang's nodes with `choose_gang_nodes`.
 A job's rule travels with its constraints, as one that every node satisfies.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Select as few tasks as necessary to free capacity."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 

@@ -1,7 +1,5 @@
 """Every agent's part in the power states: it closes its own host, and confirms that the host is empty or ready."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Each plan starts from the stored records, so a new leader continues every transi
 restarts the timers, which delays a transition but never shortens it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from math import inf
 from typing import Any

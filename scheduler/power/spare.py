@@ -1,7 +1,5 @@
 """Find the hosts that must be awake for the spare capacity, after the waiting jobs have started."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from scheduler.model.settings import NODES

@@ -4,8 +4,6 @@ A *standby* host cannot accept tasks now, but will if a job needs it. It counts 
 run, and the queue reserves it from the time at which it could be ready.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from math import inf
 from statistics import median

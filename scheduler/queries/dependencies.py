@@ -5,8 +5,6 @@ that list, so a new kind of workload must be added only there and in `reencrypti
 demand, which needs no reference counts that a crash could leave wrong.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Group the failed tasks of a job by cause: the kind of exit, its status and the last line of output."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from dataclasses import dataclass, field

@@ -6,8 +6,6 @@ start. For a job that may preempt, it is the time at which the job could start i
 Reports omit the tasks that have not reached their minimum run time, so they give no tighter bound.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from math import inf
 

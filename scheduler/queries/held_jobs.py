@@ -1,7 +1,5 @@
 """Build job summaries from a node's local allocations, for jobs whose home is unreachable."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Find the work that the drain or the removal of a host endangers."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 

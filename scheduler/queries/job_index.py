@@ -1,7 +1,5 @@
 """Derive the searchable facets of a home's jobs, and reuse those of unchanged jobs as `job_rows.py` reuses rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Sequence
 from functools import lru_cache
 from math import inf

@@ -3,8 +3,6 @@
 Jobs are listed oldest first unless `newest_first` is set. The last job of a page is the cursor for the next page.
 """
 
-from __future__ import annotations
-
 import enum
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator

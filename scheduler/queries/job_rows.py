@@ -4,8 +4,6 @@ Nothing invalidates a row. Each is stored with the inputs from which it was buil
 the current ones. Code that changes a job therefore needs no knowledge of this cache.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

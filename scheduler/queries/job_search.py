@@ -4,8 +4,6 @@ A search reads only `JobFacets`, so it treats the jobs of a ledger, of the archi
 Each source produces a `SearchResult`, and the results add up.
 """
 
-from __future__ import annotations
-
 import enum
 from collections import Counter
 from collections.abc import Callable, Sequence

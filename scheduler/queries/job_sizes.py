@@ -1,7 +1,5 @@
 """Determine the sizes that a job can get before it is admitted, for the submission rule."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Build the views of a job and its tasks, which `views.py` declares, from the home node's state."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import chain, islice

@@ -1,7 +1,5 @@
 """Read-only queries of a home node's job records: admission checks, the archive, artifacts and dependencies."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Find the reasons that need a scan of the nodes for the rows of a job list."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from weakref import WeakValueDictionary
 

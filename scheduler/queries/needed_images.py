@@ -1,7 +1,5 @@
 """Determine which imported images must survive the loss of a host."""
 
-from __future__ import annotations
-
 from scheduler.components import Components
 from scheduler.model.job import JobSpec
 from scheduler.queries.dependencies import workloads

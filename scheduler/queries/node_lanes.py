@@ -1,7 +1,5 @@
 """Describe the past, running and planned tasks of each node as a bounded number of bars on a time axis."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from math import inf

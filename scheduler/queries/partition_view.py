@@ -1,7 +1,5 @@
 """The capacity of each partition, counted as `sinfo` counts it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read-only queries of a node's scheduler."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection
 from functools import partial

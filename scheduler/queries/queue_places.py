@@ -1,7 +1,5 @@
 """Find a job's place among its competitors, which are the queued jobs that could use one of its nodes."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable
 from math import inf

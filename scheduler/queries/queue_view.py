@@ -1,7 +1,5 @@
 """List the jobs in the leader's queue."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 

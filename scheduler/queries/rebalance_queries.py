@@ -1,7 +1,5 @@
 """Read-only queries for rebalancing: this host's tasks, the queue's demands, and the services that block a job."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """The queue leader's view of fair share and quota usage."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.settings import Account, Association, User

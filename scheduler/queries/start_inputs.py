@@ -1,7 +1,5 @@
 """Collect the state from which start times are forecast. Commands, scripts and environments are omitted."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable, Iterator
 from itertools import islice

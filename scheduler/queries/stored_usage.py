@@ -5,8 +5,6 @@ has failed, was removed or has lost its disk. A ledger is recognized by its time
 usage counts once even if the host returns, is renamed or is replaced by a host with the same name.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Mapping
 from math import inf
 

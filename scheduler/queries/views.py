@@ -1,7 +1,5 @@
 """Read-only views of jobs, tasks, nodes and the queue. node/api/schema/documents.py defines their JSON form."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read-only queries of services, sites and schedules."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from scheduler.components import Components

@@ -1,7 +1,5 @@
 """Decide whether a new queue leader lacks the quota usage of a home whose tasks may be running."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scheduler.placement.cluster_view import ClusterView

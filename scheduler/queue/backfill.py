@@ -13,8 +13,6 @@ The plan uses the free capacity and expected releases in the cluster view, which
 flight.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping

@@ -4,8 +4,6 @@ If capacity were handed out after the first member's report, small jobs would ta
 waiting for. This state exists only in the leader's memory. A gang that does not finish in time is waited for only once.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Describe a waiting job by its rank and by its equivalence class, which it shares with all identical requests."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import repeat
 from math import inf

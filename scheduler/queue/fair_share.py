@@ -17,8 +17,6 @@ Re-ranking runs in batches with pauses, because doing it at once would block the
 rank until its batch is processed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from itertools import islice

@@ -4,8 +4,6 @@ Such a head has its capacity, so the next job for its nodes, a *follower*, may p
 periods of the victims would run one after another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scheduler.model.resources import NOTHING

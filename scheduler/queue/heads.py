@@ -5,8 +5,6 @@ lane, and only the first job of a lane that can start may be a head. The search 
 lanes, and its cost does not depend on the number of waiting jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from heapq import heapify, heappop, heappush
 

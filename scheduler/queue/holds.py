@@ -5,8 +5,6 @@ expires after a time to live, so that a delayed message cannot leave a stale hol
 messages of all leaders. Nodes use holds only to refuse other tasks, and a hold guarantees nothing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple

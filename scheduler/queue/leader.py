@@ -9,8 +9,6 @@ nodes push on every admission and release. Safety never depends on the leader.
 This module decides when a scheduling pass runs, and `scheduling_pass.py` decides what it places.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from math import inf
 

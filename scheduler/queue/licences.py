@@ -5,8 +5,6 @@ the licence if it finishes by then, or if enough units remain at that time. A jo
 quota blocks, holds nothing. While a job lacks a licence, it holds no nodes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

@@ -6,8 +6,6 @@ only when its blocking quota is relaxed or one of its released jobs leaves the q
 not depend on the number of blocked jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from sortedcontainers import SortedList

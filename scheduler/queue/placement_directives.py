@@ -6,8 +6,6 @@ admitted tasks, so the response releases the claim. A directive without any resp
 The timeout grows while responses are slow, or an overloaded leader would give the same capacity away twice.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass

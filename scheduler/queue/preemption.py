@@ -8,8 +8,6 @@ A preemption is soft state. It ends when the job starts, a node refuses, the lea
 that are being stopped count as expected releases in the next plan.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass

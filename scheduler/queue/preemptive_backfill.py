@@ -4,8 +4,6 @@ A head's holds are not sufficient to decide this. They ignore the grace period o
 that would fit beside a hold would also preempt the head's victims before the head can start.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator
 from functools import cache
 from math import inf

@@ -9,8 +9,6 @@ Classes with the same scope form a *lane*. A change on a node concerns only the 
 several partitions has one key in each, and its position in the queue is that of its best rank.
 """
 
-from __future__ import annotations
-
 import heapq
 from bisect import bisect_left, insort
 from collections import Counter

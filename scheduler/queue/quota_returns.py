@@ -4,8 +4,6 @@ The leader receives the capacity from the node, and the quotas later from the ho
 the quota would lose the node to a later job. Only that capacity is withheld, so scheduling continues elsewhere.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 
 from scheduler.core.effects import Effects

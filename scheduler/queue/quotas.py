@@ -8,8 +8,6 @@ quota starts.
 Quotas provide fairness, and safety does not depend on them.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -12,8 +12,6 @@ within its tier: a job that has waited longer than priority and share can compen
 and job ID, so all nodes sort alike.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from scheduler.model.settings import Ranking

@@ -7,8 +7,6 @@ Placements that are in flight count like reported tasks. Otherwise a directive i
 queue without a reservation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 from operator import itemgetter

@@ -7,8 +7,6 @@ become free last before that time, so that nodes which are free now stay usable.
 Where a better-ranked job holds a node, the job runs beside it, after it, or in the *gap* before it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Mapping
 from itertools import accumulate

@@ -4,8 +4,6 @@ A job that services block has no start time, and therefore no reservation. Other
 as soon as an instance has left. The rebalance renews its hold, which also restores it at a new queue leader.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from scheduler.core.effects import Effects

@@ -5,8 +5,6 @@ where they do not delay it (see `backfill.py`). A pass places a bounded number o
 tries, so that the agent stays responsive. The next pass continues with the remaining work.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from functools import partial
 from itertools import islice

@@ -7,8 +7,6 @@ A set of nodes is an integer with one bit for each node. Scopes include unreacha
 change does not regroup the waiting jobs.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from itertools import accumulate

@@ -7,8 +7,6 @@ A job with several partitions has an entry for each, with that partition's rank,
 draw on the same waiting tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
 from math import inf

@@ -5,8 +5,6 @@ the same reservations and around the same holds. A job takes a sleeping host onl
 then, and only if it can then start.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from functools import cached_property

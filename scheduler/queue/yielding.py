@@ -8,8 +8,6 @@ The plan is made again every `YIELD_INTERVAL_S`, and a worker obeys only a recen
 neither an acknowledgement nor a withdrawal.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 from itertools import islice
 

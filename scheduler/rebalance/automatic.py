@@ -1,7 +1,5 @@
 """Decide the moves that the cluster makes by itself, within an hourly budget and without undoing earlier moves."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Mapping, Sequence
 

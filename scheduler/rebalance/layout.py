@@ -4,8 +4,6 @@ A replacement starts before its predecessor stops. A move is therefore legal onl
 the instance still occupies its source.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Empty as many hosts as possible. Global services do not count, because they need no replacement."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from scheduler.model.rebalance import STAYS_AWAKE

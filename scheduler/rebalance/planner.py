@@ -3,8 +3,6 @@
 Each plan continues until its search finds no improvement, so a plan for the resulting placement is empty.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import partial
 

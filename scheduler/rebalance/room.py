@@ -1,7 +1,5 @@
 """Find the fewest moves after which a waiting job fits."""
 
-from __future__ import annotations
-
 from collections import deque
 from functools import partial
 from typing import NamedTuple

@@ -6,8 +6,6 @@ in a small cluster and stays fast in a large one.
 The generators apply a solution to the layout, yield, and undo it when they are resumed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple

@@ -5,8 +5,6 @@ records a time in the future as processed, and would start nothing until that ti
 present. The times that were processed early are remembered, so that they do not get a second run.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.schedule import RUN_HISTORY_MAX, Schedule

@@ -14,8 +14,6 @@ The claim replaces the majority, so runs start whenever etcd has a quorum.
 A node whose clock disagrees with the majority neither votes nor controls. See also `clock_jumps.py`.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass, field

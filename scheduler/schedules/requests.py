@@ -3,8 +3,6 @@
 Any node can handle a request. The schedule's controller then acts on the updated definition.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ Daylight saving changes are handled as in Debian's cron. A time that the clock s
 time that occurs twice runs once. Schedules that run hourly or more often follow elapsed time.
 """
 
-from __future__ import annotations
-
 import re
 from datetime import datetime
 

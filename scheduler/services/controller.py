@@ -7,8 +7,6 @@ If that node fails, another node takes over the running instances. They retain t
 controller starts more. This module decides when to act, and `rollout.py` decides which step to take.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Iterable
 

@@ -3,8 +3,6 @@
 Every node has all definitions, which lets a service outlive its controller.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar

@@ -1,7 +1,5 @@
 """The entries that services add to the event log."""
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.service import Service

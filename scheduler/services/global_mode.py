@@ -4,8 +4,6 @@ The controller sets the number of replicas to the number of eligible nodes. A se
 stopped.
 """
 
-from __future__ import annotations
-
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.placement.cluster_view import ClusterView

@@ -5,8 +5,6 @@ label, or of the service's own spread label, based on the instances that exist a
 that write to the same files never share a node, which the node itself enforces.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 

@@ -13,8 +13,6 @@ services that do.
 A node whose agent has stopped is *silent*. Its host keeps routing to the instances that existed at that time.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Find the limits that keep a service's new instances waiting, however many old instances stop."""
 
-from __future__ import annotations
-
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.service import Service
 from scheduler.services.instance_spec import instance_spec

@@ -4,8 +4,6 @@ A version is *proved* once one of its instances has run for the monitoring perio
 The period is not stored, so it starts again with a new controller.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

@@ -7,8 +7,6 @@ Moves are not stored. A controller that restarts or takes over finds one instanc
 first. The operation then requests the move again.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ check is ready after a short warm-up. Its own node must confirm that, because a 
 warm-up is also timed here.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from math import inf

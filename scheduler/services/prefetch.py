@@ -1,7 +1,5 @@
 """Let an old instance serve while its node fetches the image of the new version."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Sequence
 

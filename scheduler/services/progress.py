@@ -1,7 +1,5 @@
 """The controller's record of a rollout, and the facts about a service that decide its next step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 

@@ -7,8 +7,6 @@ A service that an earlier release deployed from a Compose file has neither a pro
 part of the project if it resembles the file's definition, and it retains its name.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from hashlib import blake2b

@@ -4,8 +4,6 @@ Requests run on the service's current or future controller. Each returns a propo
 new status. A plan (dry run) changes nothing and reports what would happen to each instance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

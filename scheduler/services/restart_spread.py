@@ -4,8 +4,6 @@ An instance's spec prefers the nodes that had the fewest instances at its submis
 the time it restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace

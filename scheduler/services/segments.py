@@ -6,8 +6,6 @@ or a published port. A project that an earlier release has deployed can lack bot
 The rule describes each task by itself, so that a firewall needs no entry for a pair of tasks.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Detect a second instance that would write to the same user volume, which destroys most databases."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Submit the jobs of a service's new instances, with the constraints that spread them and follow their volumes."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects

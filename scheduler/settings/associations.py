@@ -4,8 +4,6 @@ An association is the membership of one user in one account. As in Slurm, a fiel
 inherited from the nearest account above it that sets the field.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from scheduler.model.settings import (

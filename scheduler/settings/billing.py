@@ -1,7 +1,5 @@
 """Convert a job's resources to one billing rate, which fair share charges and `billing` limits count."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scheduler.model.resources import Resources

@@ -1,7 +1,5 @@
 """Describe a request by its effect on work: the spec and the number of instances, before and after."""
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ the job alone would exceed a limit are excluded, so that large nodes do not bloc
 Likewise, a flexible gang's range is narrowed to the node counts at which it is within its limits.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Apply a partition's memory limits to the amounts of a flexible or heterogeneous gang's nodes."""
 
-from __future__ import annotations
-
 from typing import TypeVar
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Distinguish the constraints that settings have added to a job from those that its owner requested."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.errors import OperationNotAllowed

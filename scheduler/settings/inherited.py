@@ -3,8 +3,6 @@
 The settings are the source of these values. The API's `asked` expects them in the spec.
 """
 
-from __future__ import annotations
-
 from functools import lru_cache
 
 from msgspec.structs import replace

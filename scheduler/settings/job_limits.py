@@ -3,8 +3,6 @@
 `quotas.py` defines the quotas, and the meaning of the argument `total`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import ceil
 from typing import NamedTuple

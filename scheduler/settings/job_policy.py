@@ -5,8 +5,6 @@ Reservations, and whether the partition is open, are checked when the job is abo
 reservations too, because each node has the final decision about its own resources.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from math import inf
 

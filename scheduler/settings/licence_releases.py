@@ -1,7 +1,5 @@
 """Track when running jobs are expected to return their licences, which the queue leader needs for backfilling."""
 
-from __future__ import annotations
-
 from math import inf
 
 from scheduler.model.messages import LICENCE_RELEASES_MAX, Draws

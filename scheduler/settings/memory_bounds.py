@@ -1,7 +1,5 @@
 """Keep a script on exclusive nodes, whose memory follows their size, within the limits that apply to it."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.allocated import whole_node

@@ -9,8 +9,6 @@ of two ways:
   and is then passed to the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from typing import Any, Generic
 

@@ -1,7 +1,5 @@
 """The time that a job's partition and QOS give it between a preemption and its stop."""
 
-from __future__ import annotations
-
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import DEFAULT_QOS, Partition, Qos
 from scheduler.settings.store import ClusterSettings

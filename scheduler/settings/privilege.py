@@ -3,8 +3,6 @@
 The caller determines whether the user is an operator.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.job import JobSpec

@@ -1,7 +1,5 @@
 """Describe quotas and their amounts in the units that users type."""
 
-from __future__ import annotations
-
 from scheduler.model.formatting import format_duration, pluralize
 from scheduler.model.resources import format_amount
 from scheduler.model.settings import (

@@ -17,8 +17,6 @@ limit of the job's QOS replaces the same limit of its association and accounts. 
 The argument `total` is the amount of an exclusive job, which `exclusive_jobs.py` computes from the size of its nodes.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 from math import ceil

@@ -1,7 +1,5 @@
 """Handle operators' changes of the cluster's settings, which scheduler/model/settings.py defines."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Decide which nodes an operator's reservations withhold from a job, now or before it would finish."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from math import inf
 

@@ -1,7 +1,5 @@
 """Undo what `JobPolicy.apply` added to a stored job, so that a rerun can pass admission like a new submission."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec

@@ -1,7 +1,5 @@
 """The context that the components of a node's scheduler share, and their base class."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable
 from typing import NamedTuple, TypeVar
 

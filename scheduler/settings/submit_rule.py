@@ -3,8 +3,6 @@
 Admission and the simulator both describe a job as a `Submission`, and call the function through `apply_rule`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from copy import deepcopy
 from math import ceil, inf

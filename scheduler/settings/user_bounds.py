@@ -3,8 +3,6 @@
 node/api/jobs/admission_checks.py determines the users and the changes to which each rule applies.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.allocated import whole_node

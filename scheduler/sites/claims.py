@@ -11,8 +11,6 @@ same winner on both. Such a copy must never arise for a site that writes lasting
 This module is pure: the caller sends the queries.
 """
 
-from __future__ import annotations
-
 import enum
 from collections.abc import Iterable, Iterator, Mapping
 from contextlib import contextmanager

@@ -11,8 +11,6 @@ A container that repeatedly fails before its first use opens a circuit breaker (
 then fail immediately for a while instead of waiting.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 from msgspec.structs import replace

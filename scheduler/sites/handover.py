@@ -11,8 +11,6 @@ An offered site accepts no request, so the receiver gets its latest definition. 
 that writes lasting files stands until the receiver has responded, because both nodes could otherwise start the site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

@@ -8,8 +8,6 @@ the negated Unix time. A claim that an earlier release recorded is 0. Partitione
 reconnect, whatever each accepted meanwhile. This module is pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from itertools import chain, repeat
 

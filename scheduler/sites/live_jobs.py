@@ -3,8 +3,6 @@
 A cancelled job counts until its container has exited, even if the site is asleep or was removed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from scheduler.home.dependencies import has_exited

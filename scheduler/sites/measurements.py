@@ -1,7 +1,5 @@
 """Record the usage and the kills of sites' containers, from their nodes' samples and from their results."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from msgspec.structs import replace

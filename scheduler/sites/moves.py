@@ -4,8 +4,6 @@ The move is a replacement (see `replacement.py`). Unlike in a drain, the site st
 are not stored, because both the node and the rebalance repeat their requests.
 """
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.model.errors import SchedulerError
 from scheduler.model.rebalance import SITE_PREFIX, MoveInstance, MoveStatus

@@ -5,8 +5,6 @@ Peaks seldom coincide, so it requests only the site's latest usage when capacity
 other sites of its application. The expected memory, by which the site is placed, is more cautious than the request.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from typing import NamedTuple

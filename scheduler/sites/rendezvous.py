@@ -4,8 +4,6 @@ Each member gets a hash score for the key, and the highest score wins (Thaler an
 Networking 6, 1998). When a member leaves, only its own sites move.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import Iterable
 

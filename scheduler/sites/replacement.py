@@ -8,8 +8,6 @@ A draining node repeats its eviction request until it may stop the old container
 successor. A new definition that does not become healthy is rejected until the definition changes again.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects

@@ -7,8 +7,6 @@ A slow upload or a WebSocket must not make the site unavailable. If the open req
 seconds, the site serves requests again until a later attempt, and at the latest until the drain timeout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scheduler.core.effects import Effects

@@ -5,8 +5,6 @@ delays visitors. Every site has its own time offset, so that thousands of sites 
 A run is skipped if the previous one has not exited or the controller is down.
 """
 
-from __future__ import annotations
-
 import zlib
 
 from msgspec.structs import replace

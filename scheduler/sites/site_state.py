@@ -1,7 +1,5 @@
 """The controller's state for one site, and its interface to the home role that runs the site's container."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The sites that one node controls, indexed by key, owner, hostname and job."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Iterable
 

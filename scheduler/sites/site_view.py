@@ -1,7 +1,5 @@
 """Build the status of a site for gateways and users: its address, or the reason why it is not ready."""
 
-from __future__ import annotations
-
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.resources import Resources

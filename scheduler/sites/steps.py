@@ -5,8 +5,6 @@ Each step is a transition in the lifecycle table and is persisted with the site.
 comes next.
 """
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.core.records import SITES
 from scheduler.model.actions import FreezeSiteTask, ProbeSite, ThawSiteTask

@@ -5,8 +5,6 @@ simulated network. Reports therefore propagate, and failures are detected, with 
 hundred events per node and virtual minute, so it is suitable for hours of cluster time but not for years.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from scheduler.model.events import MemberUp

@@ -7,8 +7,6 @@ A simulated year involves about a million messages, so this is lighter than a fa
 has no invariant checkers and no partial commits. The same seed always produces the same run.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, replace

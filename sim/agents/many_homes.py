@@ -12,8 +12,6 @@ Unlike a fault simulation (`sim.faults.world`), this has no invariant checkers a
 simulated year involves about a million messages.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace

@@ -4,8 +4,6 @@ A crawler visits every site at night, so that all are frozen in the morning. Som
 grows. The hosts have no swap, and their kernel kills a container at its cap, as with cgroup v1. CPU is not modelled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass, field
 from math import ceil

@@ -1,7 +1,5 @@
 """Compare a running scheduler with one that is restored from its ledger. This finds decisions that were not stored."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace

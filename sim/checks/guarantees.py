@@ -1,7 +1,5 @@
 """Judge observed attempts against the guarantees that hold under every fault. Each `*_errors` yields descriptions."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Hashable, Iterable, Iterator, Sequence
 from dataclasses import dataclass

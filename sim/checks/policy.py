@@ -1,7 +1,5 @@
 """The manual's rules for limits, reservations, freezing and dependencies, written independently of the scheduler."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

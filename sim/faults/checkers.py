@@ -5,8 +5,6 @@ actually running, and a task's recorded result is compared with its container's 
 produces a `Violation`. The simulation continues afterwards, so one seed reveals all of its violations.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A commit is synced, together with all earlier commits, unless it touches only ho
 state that is lost with the host anyway.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

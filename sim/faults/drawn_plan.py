@@ -4,8 +4,6 @@ Each seed enables its own subset of features, which is known as swarm testing (G
 in which everything fails at once would hide the bugs that appear only when some things work.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import fields, replace
 

@@ -8,8 +8,6 @@ Only two guarantees apply to the isolated host. Its job IDs do not collide with 
 for other homes keep their guarantees.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from typing import Any, cast
 

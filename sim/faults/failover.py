@@ -8,8 +8,6 @@ etcd itself is not simulated. A home that cannot write is modelled as a stopped 
 schedule's run, on both sides of a partition.
 """
 
-from __future__ import annotations
-
 from scheduler.model.events import RunClaimed
 from scheduler.model.resources import Resources
 from scheduler.model.run_claim import RunClaim

@@ -1,7 +1,5 @@
 """Check the state of a whole fault simulation after its faults have healed, and at its end."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 
 import msgspec

@@ -5,8 +5,6 @@ Packet loss, delays, partitions and dead hosts affect gossip like all other traf
 simplified model in this package.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from cluster import GossipConfig, MemberChanged

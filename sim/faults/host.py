@@ -8,8 +8,6 @@ Containers survive an agent crash. A host crash kills them and also loses some u
 clock has its own origin, and its wall clock has its own error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

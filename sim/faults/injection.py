@@ -1,7 +1,5 @@
 """Inject the faults of a plan (`plan.py`) into the simulated hosts, network and membership, and heal them."""
 
-from __future__ import annotations
-
 from itertools import count
 
 from scheduler.model.events import Drain, SetAccepting

@@ -4,8 +4,6 @@
 protocols instead of importing `World`. The type parameter `H` is `Host`, which itself depends on this module.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, Protocol, TypeVar
 

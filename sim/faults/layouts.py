@@ -1,7 +1,5 @@
 """Generate flexible gangs for the fault simulation, and judge their layouts without the scheduler's own functions."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator, Mapping, Sequence
 

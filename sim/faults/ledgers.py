@@ -5,8 +5,6 @@ At each start, the host decides whether to begin a new job ID timeline, using th
 the newest job's sequence number, and whether the host has ever started.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ arrive late, at different times on different nodes, and can be temporarily wrong
 poll. Like real gossip, the model distinguishes a crashed agent, whose host still responds, from an unreachable host.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from scheduler.model.events import MemberDown, MemberFailed, MemberForgotten, MemberLeft, MemberUp

@@ -1,7 +1,5 @@
 """A workload of jobs that list two partitions, one of which has a limit and changes its nodes."""
 
-from __future__ import annotations
-
 import random
 
 from msgspec.structs import replace

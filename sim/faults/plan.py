@@ -3,8 +3,6 @@
 A plan is plain data, so it can be printed, shrunk and replayed. `drawn_plan.py` generates one from a seed.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field, fields
 
 from scheduler.model.config import SchedulerConfig

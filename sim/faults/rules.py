@@ -3,8 +3,6 @@
 `checkers.py` covers dependencies, tiers, preemption and jobs that must not be requeued.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.core.records import JOBS, SETTINGS, TASKS

@@ -1,7 +1,5 @@
 """Simulate the container runtime of one host. Its containers keep running while the agent is down."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Any, Protocol

@@ -5,8 +5,6 @@ tries to remove features, link faults, array tasks and nodes. A simplification i
 violated. Simulations are deterministic, so the same plan always shrinks to the same result.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import TypeVar

@@ -4,8 +4,6 @@ Gossip of the digests is modelled: a node sees the current digest of each node t
 from the ledger's entries, so it needs no disk of its own.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any

@@ -4,8 +4,6 @@ Workers keep running while their agent is down, and their journal survives an ag
 of the journal.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from typing import Any, Protocol

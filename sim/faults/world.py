@@ -9,8 +9,6 @@ A run begins with a fault phase. Afterwards all faults heal, crashed agents rest
 recover. The checkers observe both phases. The same arguments always produce the same run.
 """
 
-from __future__ import annotations
-
 import traceback
 from collections.abc import Iterator
 from dataclasses import dataclass, field, replace

@@ -5,8 +5,6 @@ immutable values are shared between all tables, and a node's published state is 
 is the same as that of `Gossip.adopt` followed by a full state exchange, in a fraction of the time and memory.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TypeVar
 

@@ -11,8 +11,6 @@ that long.
 The same arguments always produce exactly the same report.
 """
 
-from __future__ import annotations
-
 import gc
 from dataclasses import asdict, dataclass, field
 from typing import Final

@@ -10,8 +10,6 @@ injected:
 - The network loses or delays packets, or is partitioned.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

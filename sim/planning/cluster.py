@@ -17,8 +17,6 @@ This module also converts the nodes of a live cluster to this format. For batch 
 cluster as a pool of cores.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Iterable, Mapping

@@ -5,8 +5,6 @@ with slightly delayed arrivals. A difference is clear if one more variant would 
 probability. The real cluster is such a variant, so the bound is a prediction interval, which more runs do not remove.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence

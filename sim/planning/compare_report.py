@@ -1,7 +1,5 @@
 """Present the comparison of two clusters as tables, a JSON document and an HTML page."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple

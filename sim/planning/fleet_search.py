@@ -10,8 +10,6 @@ useful answer whenever its limit of replays is reached:
 This module has no knowledge of jobs. It passes fleets to the caller in batches that can be replayed in parallel.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import compress, islice, permutations
 from math import ceil, floor

@@ -4,8 +4,6 @@ This module decodes and validates the responses of `GET /v1/nodes` and `GET /v1/
 requests. Jobs, reports and settings use the scheduler's own structs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from pathlib import Path
 

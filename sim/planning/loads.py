@@ -3,8 +3,6 @@
 A replay starts empty and ends with its trace, so it cannot show that a queue would grow without bound. The load can.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import NamedTuple

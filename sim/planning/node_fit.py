@@ -1,7 +1,5 @@
 """Find and explain the jobs that are too large for a single node of the given types."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sim.planning.cluster import MIB, NodeType

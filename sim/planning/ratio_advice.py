@@ -1,7 +1,5 @@
 """Choose an overcommit ratio from the replays of one history at several ratios."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from sim.planning.compare import ClusterComparison

@@ -6,8 +6,6 @@ within a day are preserved, so a busy day can occur twice or not at all. A trace
 equal blocks instead. The same seed always produces the same resample.
 """
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence

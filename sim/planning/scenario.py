@@ -4,8 +4,6 @@ A scenario consists of a workload, a cluster, its settings, node failures and a 
 that selects an engine for these inputs, so the commands cannot disagree about them.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable, Sequence
 from dataclasses import KW_ONLY, dataclass

@@ -1,7 +1,5 @@
 """The typical changes that `fofoca sim site` tries on a Slurm site, each with its question."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from math import inf

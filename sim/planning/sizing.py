@@ -14,8 +14,6 @@ combinations of two types, but the result is not guaranteed to be optimal. If so
 workload alone, the mix comes from `fleet_search.py` instead.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Mapping, Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Apply an operator's submission rule to the jobs of a scenario, as admission would have at their submission."""
 
-from __future__ import annotations
-
 from functools import cache
 from math import ceil
 

@@ -4,8 +4,6 @@ The result file has one JSON object per line, with the parameters under `run` an
 are already in the file are skipped. A line that was truncated by a crash is discarded, and its run is repeated.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

@@ -4,8 +4,6 @@ A target is a metric name, one of the operators < <= > >=, and a number with an 
 `_s` suffix of a metric name can be omitted. The available metrics depend on the kind of replay.
 """
 
-from __future__ import annotations
-
 import operator
 import re
 from collections.abc import Callable, Collection, Mapping

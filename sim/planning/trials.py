@@ -3,8 +3,6 @@
 Batch traces and task traces have the same interface here: a replay takes parameters and returns metrics by name.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Write the headline of every command that judges a change, so that the commands cannot contradict each other."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Sequence
 from itertools import chain

@@ -11,8 +11,6 @@ The forecast makes these assumptions:
 - A removed node loses its running tasks, but it continues to act as the home of its jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from math import inf

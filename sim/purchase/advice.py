@@ -1,7 +1,5 @@
 """Turn an estimate and the measured errors into purchases with a stated chance of success. This needs no replay."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import NamedTuple
 

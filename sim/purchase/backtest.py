@@ -8,8 +8,6 @@ An error is the logarithm of the recorded wait divided by the simulated wait, af
 It is therefore a factor for long waits and a difference for short ones. The interval is Student's prediction interval.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import exp, log, sqrt
 from statistics import NormalDist, fmean, median, stdev

@@ -4,8 +4,6 @@ No replay reproduces a real site, but its error is similar before and after a ch
 recorded wait, moved by the difference between two replays of the same period. Without a change, it equals the record.
 """
 
-from __future__ import annotations
-
 from math import sqrt
 from typing import NamedTuple
 

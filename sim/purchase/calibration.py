@@ -9,8 +9,6 @@ corrections are fitted on the first half of a trace, and judged on the second ha
   by this factor and divides the waits by it. This equals longer run times, but no job exceeds a time limit.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf, sqrt

@@ -7,8 +7,6 @@ If the recorded waits are longer, the excess is classified by the recorded sched
 in use. The part during which those amounts do not show a shortage is unexplained.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The demand that a replay of the finished jobs lacks: services, and jobs that never started."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import ceil
 from statistics import median

@@ -1,7 +1,5 @@
 """Decide whether the inputs of a plan explain its history well enough for a recommendation."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Find the downtime that a history shows, and remove it from the clock of a replay."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, pairwise

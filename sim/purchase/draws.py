@@ -1,7 +1,5 @@
 """Replay one draw of the future jobs, and measure its waits in each period."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from copy import copy
 from functools import cached_property

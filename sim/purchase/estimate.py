@@ -1,7 +1,5 @@
 """The capacity that the replays require, before any margin. It rates any purchase without a further replay."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from operator import mul
 

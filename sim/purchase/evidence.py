@@ -1,7 +1,5 @@
 """Compare a site's record with a replay of its history, and choose the way to forecast its waits."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Forecast the waits after a purchase. All replays are cached."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from functools import cache, partial
 from typing import NamedTuple

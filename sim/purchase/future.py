@@ -1,7 +1,5 @@
 """Derive the future cluster from today's: jobs and services grow, and old nodes are retired."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping, Sequence
 from itertools import cycle, filterfalse, islice

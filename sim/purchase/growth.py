@@ -1,7 +1,5 @@
 """Scale the load of a workload by adding or removing jobs."""
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections import Counter
 from collections.abc import Mapping

@@ -3,8 +3,6 @@
 Such a limit can cause little of today's waiting, and still prevent every purchase from meeting a target.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from heapq import heappop, heappush
 from typing import NamedTuple

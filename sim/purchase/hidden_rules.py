@@ -4,8 +4,6 @@ New nodes do not shorten the waits that these rules cause. Each rule therefore o
 enters the queue, which is computed once for all purchases.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Mapping, Sequence
 from math import inf

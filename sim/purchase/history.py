@@ -1,7 +1,5 @@
 """Select the recent part of a history, and describe how its demand changes."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from math import floor, inf, sqrt
 from statistics import fmean, linear_regression, stdev

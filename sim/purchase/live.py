@@ -1,7 +1,5 @@
 """Derive the inputs of a plan from a live cluster: its capacity for batch jobs, its services and its waiting jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import pairwise
 from math import ceil, inf, sqrt

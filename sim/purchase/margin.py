@@ -4,8 +4,6 @@ An error is the capacity that a site really needed, divided by the estimate. `ma
 ratios over sites from public logs. docs/reference/benchmarks.md describes how to fit it.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Sequence
 from math import log

@@ -1,7 +1,5 @@
 """Node types that are for sale, and the scenario that results from buying some of them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import isfinite, log
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Choose the purchases to show beside the recommendation: a cheaper one, a safer one, and a spreadsheet's."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import ceil
 

@@ -1,7 +1,5 @@
 """Judge the waits of several draws against the targets and the confidence."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 from statistics import fmean, median_high

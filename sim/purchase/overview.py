@@ -1,7 +1,5 @@
 """The tables and the weekly demand of a plan, which the text output and the HTML report share."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 from math import inf
 from statistics import fmean

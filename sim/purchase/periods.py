@@ -3,8 +3,6 @@
 A target must hold in a stated share of the periods, because an average over a long history hides its busy weeks.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import accumulate

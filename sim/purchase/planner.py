@@ -1,7 +1,5 @@
 """Find the cheapest addition to a cluster that meets targets for waiting time, and collect the evidence for it."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace

@@ -4,8 +4,6 @@ A pool is the set of nodes on which a class of jobs can run, given its partition
 factor by which its jobs can run longer before the cheapest sufficient purchase misses a target.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Hashable, Mapping, Sequence
 from functools import cache

@@ -1,7 +1,5 @@
 """Estimate the share of a plan that is done. The number of replays is not known in advance."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 Progress = Callable[[str], None]

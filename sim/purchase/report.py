@@ -1,7 +1,5 @@
 """Present a purchase plan to a budget holder as an HTML page."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 from typing import Any

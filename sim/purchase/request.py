@@ -1,7 +1,5 @@
 """The question that a purchase plan answers: the offers, the expected growth, and the targets or the budget."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """The result of planning a purchase, and its JSON form."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import KW_ONLY, dataclass, field
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ The order in which purchases are tried depends only on the cluster and the offer
 accepts fewer purchases therefore never gets a cheaper answer, even where an additional node lengthens a simulated wait.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import ceil
 from typing import NamedTuple

@@ -3,8 +3,6 @@
 A purchased node has no labels yet. It is assumed to get the labels and features that its replicas require.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Collection, Iterable, Sequence
 from math import sqrt

@@ -1,7 +1,5 @@
 """Search for the cheapest purchase that meets the targets in replays, and derive the estimate of the need from it."""
 
-from __future__ import annotations
-
 from itertools import compress
 
 from sim.errors import BadValue

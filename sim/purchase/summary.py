@@ -1,7 +1,5 @@
 """Present a purchase plan to a budget holder, as sentences. `overview.py` has the tables."""
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, RESOURCE_LABELS

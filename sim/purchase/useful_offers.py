@@ -1,7 +1,5 @@
 """Discard the offered node types that can run none of a cluster's work."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import ceil
 

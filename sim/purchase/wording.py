@@ -1,7 +1,5 @@
 """The phrases that all presentations of a purchase plan share."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from sim.planning.loads import MEMORY, RESOURCE_LABELS

@@ -1,7 +1,5 @@
 """Place the tasks of a replay with the agents' own search and policies."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from scheduler.model.config import SchedulerConfig

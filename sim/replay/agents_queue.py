@@ -9,8 +9,6 @@ simulated. `sim.agents` includes them and takes about 100 times as long.
 A job that loses a node or is preempted returns to its original position in the queue and restarts from the beginning.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Iterable, Sequence
 from math import inf

@@ -11,8 +11,6 @@ size and duration, as needed for conservative backfilling (Mu'alem and Feitelson
 Amounts are integers, and times are seconds on a single clock. Neither class depends on jobs, nodes or policies.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterator
 from math import inf

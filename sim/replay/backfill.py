@@ -26,8 +26,6 @@ EASY does little work per event because of three invariants. Tests verify them a
 - An arrival cannot cause any job other than itself to start.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Sequence
 from heapq import heappop, heappush

@@ -23,8 +23,6 @@ node. Dot-product, packing and clustering use discrete scores, as published, so 
 node order decides. Packing and clustering give all nodes the same score for a task without GPUs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 
 from sim.replay.fragmentation import Fragmentation, TaskKind

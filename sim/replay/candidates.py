@@ -4,8 +4,6 @@ The EASY planner in `backfill.py` supplies the limits for each search. Jobs are 
 caches its smallest processor count and shortest estimate, so a pass over thousands of waiting jobs inspects only a few.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from typing import NamedTuple
 

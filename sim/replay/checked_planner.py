@@ -1,7 +1,5 @@
 """Check the decisions of a planner that the caller of a replay has supplied."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 

@@ -10,8 +10,6 @@ In a pessimistic replay, a job holds its peak memory throughout, and uses all it
 A job with a partial measurement uses its full request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass, replace
 from math import inf

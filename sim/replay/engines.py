@@ -5,8 +5,6 @@ field of the cluster's settings belongs to an engine, to `NEVER_SIMULATED` or to
 `tests/sim/test_engines.py` enforce that, and compare each declared feature with the agent simulation.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import cache
 from typing import NamedTuple

@@ -8,8 +8,6 @@ The planners do not model failures. After each failure or repair, a new planner 
 jobs. Failures are processed after other events with the same timestamp.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from math import inf

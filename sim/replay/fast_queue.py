@@ -5,8 +5,6 @@ breaks ties between nodes differently and updates fair share less often. Single 
 the distribution of waits is nearly the same. `engines.py` lists the features that it honours.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import deque
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ caches the scores of all nodes for each distinct demand and recomputes only thos
 `IndexedFleet` supports only the baselines best-fit and spread over CPU and memory, and scales to many nodes.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from math import inf

@@ -8,8 +8,6 @@ devices with too little free capacity are unusable. Placing each task where F gr
 This module does not depend on nodes or policies. GPU amounts are in thousandths of a device.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from itertools import accumulate

@@ -13,8 +13,6 @@ The cost grows with the number of groups, which is small in real clusters. The i
 labels.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from typing import NamedTuple
 

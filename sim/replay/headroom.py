@@ -4,8 +4,6 @@ The fleet is offered only the capacity within each node's headroom. A task that 
 the smallest shortage, as in `scheduler.placement.stages`. Memory amounts are in MiB.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 
 from scheduler.executor.headroom import HeadroomEstimator

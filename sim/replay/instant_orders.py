@@ -4,8 +4,6 @@ Placement orders take effect immediately, and their claims represent the running
 sent anywhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Apply a cluster's settings to the jobs of a trace, as a home node does at submission."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import replace

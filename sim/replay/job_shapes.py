@@ -6,8 +6,6 @@ nodes' memory is known, and GPUs if the nodes have any. Both `agents_queue.py` a
 simulate the same jobs.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Hashable, Sequence
 from math import ceil

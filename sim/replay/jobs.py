@@ -5,8 +5,6 @@ Events are handled one at a time, and nothing is random. At equal timestamps, su
 then job ends in start order, and then planner wake-ups.
 """
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager

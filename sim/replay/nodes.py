@@ -5,8 +5,6 @@ device or several whole devices, and it can be restricted to certain GPU models.
 between zero and the node's capacity.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

@@ -5,8 +5,6 @@ random stream, so adding a node does not change the failures of other nodes. An 
 `node,down_s,up_s`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable, Sequence
 from itertools import accumulate

@@ -15,8 +15,6 @@ arrival order until their original departure time. A new task that fits nowhere 
 seed always produces the same run.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from heapq import heapify, heappop, heappush

@@ -9,8 +9,6 @@ et al., "Take it to the limit" (EuroSys 2021): a percentile of each task's recen
 deviations of total usage, and the maximum of several rules.
 """
 
-from __future__ import annotations
-
 import re
 from collections import deque
 from collections.abc import Mapping, Sequence

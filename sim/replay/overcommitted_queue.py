@@ -5,8 +5,6 @@ beginning once a node has headroom for it. A job that is slowed beyond its time 
 had raised the limit, and is listed in `overruns`. Tasks are never frozen.
 """
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Mapping, Sequence

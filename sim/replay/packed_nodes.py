@@ -10,8 +10,6 @@ From the lowest bits to the highest, a node's integer has these fields:
 - One bit that is set if the node has GPUs, so that such nodes sort last.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, insort
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence

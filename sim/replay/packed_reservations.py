@@ -1,7 +1,5 @@
 """Plan the starts of the heads of `FastQueue`, as `scheduler.queue.reservation` does for the agents' queue."""
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from math import inf

@@ -1,7 +1,5 @@
 """Resolve the name of a placement policy that a user has passed to a simulation."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from scheduler.model.config import PLACEMENT_POLICIES, SchedulerConfig

@@ -5,8 +5,6 @@ nodes and homes apply (`scheduler.executor.preemption`, `scheduler.home.requeue`
 freezes jobs. The caller is responsible for requeuing the victims.
 """
 
-from __future__ import annotations
-
 from collections import Counter, deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from math import inf

@@ -5,8 +5,6 @@ processors. These classes track when processors are released, and how many a job
 reservations of higher-ranked jobs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from scheduler.core.effects import Effects

@@ -4,8 +4,6 @@ Running minutes and budgets change as time passes. A home node updates them for 
 time, a replay does so only for the quotas that are full enough to block a job.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import dataclass
 from math import inf

@@ -5,8 +5,6 @@ recording loops when it ends. The same seed always selects the same machines. `s
 recordings.
 """
 
-from __future__ import annotations
-
 import random
 from array import array
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ which would dominate a replay. Only the ratios between owners matter, so this mo
 noon on the current day. The usage of an idle owner then stays constant, and need not be reported again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 

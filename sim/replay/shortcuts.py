@@ -1,7 +1,5 @@
 """Shortcuts that make the agents' queue cheaper in a replay, without changing its decisions."""
 
-from __future__ import annotations
-
 from scheduler.core.effects import Effects
 from scheduler.model.messages import PendingJob
 from scheduler.model.resources import Resources

@@ -3,8 +3,6 @@
 The store, the drains and the operator's programs take no time and never fail. Every host has the same boot time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Collection
 from math import inf

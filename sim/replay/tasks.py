@@ -10,8 +10,6 @@ timestamp, and tasks never wait.
 The fleet selects the nodes. The same seed always produces the same run.
 """
 
-from __future__ import annotations
-
 import csv
 import random
 from collections import Counter

@@ -11,8 +11,6 @@ found usage far below requests, with daily patterns.
 The same seed always produces the same usage. This module does not model the effect of usage on nodes.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterator, Sequence

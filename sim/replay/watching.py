@@ -1,7 +1,5 @@
 """Interpret the result of a simulation's progress callback."""
 
-from __future__ import annotations
-
 
 def requests_stop(result: bool | None) -> bool:
     """Return whether a `watch` callback stops the simulation. A callback that only prints progress returns None."""

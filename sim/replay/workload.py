@@ -7,8 +7,6 @@ a daily cycle. The same seed always produces exactly the same workload.
 This module does not depend on clusters, policies or file formats.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from bisect import bisect_left

@@ -8,8 +8,6 @@ The grid has a bounded size. A row can represent several processors, and columns
 page draws the grid.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from heapq import heappop, heappush

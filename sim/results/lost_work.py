@@ -1,7 +1,5 @@
 """Measure the work that a change loses. Waits omit these jobs, so every command that judges a change checks this."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Container, Iterable, Mapping, Sequence
 from typing import NamedTuple

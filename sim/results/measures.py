@@ -13,8 +13,6 @@ Only finished jobs are measured. In an interrupted replay, the other jobs are co
   if one user bears all the delay.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterator, Mapping, Sequence
 from math import ceil, fsum, inf

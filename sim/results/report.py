@@ -5,8 +5,6 @@ external resources, so it works offline and can be shared as a single file. Its 
 at most 800 intervals or quantiles, and heat maps and charts show an excerpt.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import attrgetter, itemgetter

@@ -1,7 +1,5 @@
 """Compare replayed waits with the waits that a trace records, and state how far the replay can be trusted."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any, NamedTuple
 

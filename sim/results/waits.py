@@ -1,7 +1,5 @@
 """Summarize wait times by partition and user, as statistics and report tables."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 

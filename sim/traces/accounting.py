@@ -4,8 +4,6 @@ A job's run time is the interval from its start to its end, and its estimate is 
 that it was allocated, and its memory and GPUs are the reserved amounts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from pathlib import Path
 

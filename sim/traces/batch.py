@@ -1,7 +1,5 @@
 """Detect the format of a batch trace and dispatch to its reader."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

@@ -1,7 +1,5 @@
 """The common result of all batch trace readers: the runnable jobs and the size of the cluster."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable, Iterable, Mapping, Sequence
 from pathlib import Path

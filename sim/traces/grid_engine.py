@@ -3,8 +3,6 @@
 A record is a line of JSON from version 9.0, and a line of colon-separated fields before.
 """
 
-from __future__ import annotations
-
 import re
 from math import ceil
 from typing import Any

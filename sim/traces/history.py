@@ -4,8 +4,6 @@ The CSV is read through a column mapping, like any other CSV. Rows with `batch` 
 array is a separate job. A gang is one job with the total processors, memory and GPUs of all its ranks.
 """
 
-from __future__ import annotations
-
 import csv
 from collections.abc import Iterable, Iterator, Sequence
 from math import ceil

@@ -1,7 +1,5 @@
 """The job records that the accounting logs of PBS, LSF and Grid Engine have in common."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Convert the log of Slurm's plugin jobcomp/filetxt to the rows of `sacct`, whose reader interprets them."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 

@@ -1,7 +1,5 @@
 """Parse the records of LSF's lsb.acct, which the IBM Spectrum LSF documentation defines."""
 
-from __future__ import annotations
-
 import csv
 import re
 from collections.abc import Sequence

@@ -6,8 +6,6 @@ Files are named HOST_SITE_SLICE, and all machines of a slice run the same worklo
 Bitbrains traces (GWA-T-12 in the Grid Workloads Archive) are CSV files with the provisioned and used cores and memory.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Sequence
 from math import ceil

@@ -3,8 +3,6 @@
 A time of 2^63 - 1 means "after the end of the trace", as in Google's trace.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from contextlib import contextmanager

@@ -34,8 +34,6 @@ Other keys:
 - `delimiter` and `decimal` (the decimal separator) are detected from the file if they are omitted.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

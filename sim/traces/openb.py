@@ -6,8 +6,6 @@ Nodes have the columns `sn,cpu_milli,memory_mib,gpu,model`. Pods have the column
 are optional, and other columns are ignored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Sequence
 from math import inf, isfinite
 from operator import itemgetter

@@ -3,8 +3,6 @@
 See "Accounting" in the PBS Professional Administrator's Guide.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from datetime import UTC, datetime

@@ -18,8 +18,6 @@ Times are relative to the first submission. Dates are local times without a zone
 times decrease within the hour that is repeated in autumn, the reader assumes that daylight saving time has ended.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from collections.abc import Iterable, Iterator, Sequence

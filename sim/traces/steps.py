@@ -1,7 +1,5 @@
 """Derive the usage of a Slurm job from its steps. Slurm measures only the processes that run in a step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from itertools import accumulate
 from typing import NamedTuple

@@ -13,8 +13,6 @@ processors fit in the cluster, its run time and requested time are positive, and
 truncates the run time to the requested time.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable
 from itertools import islice

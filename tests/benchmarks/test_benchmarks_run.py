@@ -1,7 +1,5 @@
 """Every benchmark runs to its end at a tiny size. The figures are not checked."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import shlex

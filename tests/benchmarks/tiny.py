@@ -6,8 +6,6 @@ CONSTANTS is a Python dictionary. A key is a constant of the script, or MODULE.C
 TINY_LAB_<RUNTIME> names the lab that replaces each lab with that runtime.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import os

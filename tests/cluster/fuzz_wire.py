@@ -8,8 +8,6 @@ state machine, which must not raise at all. No input may take longer than 0.1 s.
 exception, the script prints the seed and the input.
 """
 
-from __future__ import annotations
-
 import contextlib
 import random
 import sys

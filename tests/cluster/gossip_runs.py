@@ -1,7 +1,5 @@
 """Helpers that run simulated gossip and read the members' states."""
 
-from __future__ import annotations
-
 from cluster import (
     Status,
 )

@@ -1,7 +1,5 @@
 """A former instance's address and ports stay fenced until every host has dropped its routes to them."""
 
-from __future__ import annotations
-
 from cluster.address_book import AddressBook, Misrouted, TaskAddresses
 from cluster.backend_fences import BackendFences, FenceState
 

@@ -1,7 +1,5 @@
 """The choice of hosts for copies of content, and the times of the checks."""
 
-from __future__ import annotations
-
 from cluster.copies import FAILURES_PER_ROUND_MAX, RETRY_S, CopyPlanner, Goal
 
 HOSTS = frozenset(f"n{number}" for number in range(1, 12))

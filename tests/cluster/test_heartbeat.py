@@ -1,7 +1,5 @@
 """The decisions about a replica that has been absent for a long time."""
 
-from __future__ import annotations
-
 from cluster.store import heartbeat
 from cluster.store.replica import Record, Replica
 

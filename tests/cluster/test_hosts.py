@@ -1,7 +1,5 @@
 """Tests for the decisions that keep the record of the cluster's hosts up to date."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

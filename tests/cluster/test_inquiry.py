@@ -1,7 +1,5 @@
 """Tests for how a node looks up its own name before joining, and how it reclaims a name that no live node has."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The decisions about automatic snapshots of the cluster's state."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.snapshots import DAY_S, HOUR_S, RETRY_S, Holding, Snapshot, SnapshotPlan, spare_bytes

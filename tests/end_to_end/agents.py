@@ -3,8 +3,6 @@
 They need neither root nor a lab.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import secrets

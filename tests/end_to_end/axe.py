@@ -1,7 +1,5 @@
 """Check pages against WCAG with axe-core, which is downloaded once and used only by tests."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import subprocess

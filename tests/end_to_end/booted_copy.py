@@ -2,8 +2,6 @@
 packages.
 """
 
-from __future__ import annotations
-
 import subprocess
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Drive a real Chromium through the DevTools protocol over two pipes."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

@@ -1,7 +1,5 @@
 """Build packages once per test run. All of pytest-xdist's workers share the results, so do not modify them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

@@ -3,8 +3,6 @@
 Every job of interest is older than the backlog, so a view of the newest jobs misses it.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -3,8 +3,6 @@
 It covers cases that no test machine could run, such as 200 nodes with some failures, or an array of 100,000 tasks.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import random

@@ -1,7 +1,5 @@
 """The canned cluster's job search, overview, workflow and timeline."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Iterator

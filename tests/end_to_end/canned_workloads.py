@@ -1,7 +1,5 @@
 """Canned API responses for the services, sites, schedules, volumes and limits of the fake cluster."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

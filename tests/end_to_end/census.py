@@ -11,8 +11,6 @@ files, loop devices, locks, processes and the agent's file descriptors with a ba
 kind. If they differ, it prints one line per difference and exits with code 1. The lab is always removed.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

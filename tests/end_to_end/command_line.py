@@ -1,7 +1,5 @@
 """Helpers that run the `fofoca` command as a user would, and that list the leftovers of a test's lab."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

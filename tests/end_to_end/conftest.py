@@ -1,7 +1,5 @@
 """Fixtures that give each test module a real lab, remove it even if a test fails, and check the host afterwards."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Take screenshots of each console view: light and dark, wide and narrow, with 4 and with 200 nodes."""
 
-from __future__ import annotations
-
 import argparse
 import re
 from collections.abc import Mapping

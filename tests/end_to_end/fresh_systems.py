@@ -1,7 +1,5 @@
 """Root file systems without Python, LXC or a compiler, and a private network of machines that boot from them."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -6,8 +6,6 @@ loop SITE GATEWAY FILE        Send requests in sequence until FILE exists. Signa
 slow SITE GATEWAY FILE        Request /cgi-bin/slow. Signal `asking` once the response has started.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import sys

@@ -8,8 +8,6 @@ A lab node has its own mounts, network and firewall. Its state after it has star
 before it stops.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """An ACME server and HTTPS clients inside a lab. Nothing here reaches beyond the lab's own nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

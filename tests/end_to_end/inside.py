@@ -1,7 +1,5 @@
 """Run shell commands in real containers, for tests that check a container's view of the system."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 

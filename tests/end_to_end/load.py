@@ -1,7 +1,5 @@
 """Send a steady load of requests to the published ports of a lab's nodes and record the results."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

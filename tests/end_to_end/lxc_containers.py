@@ -1,7 +1,5 @@
 """Container specifications and leftover detection for tests of the LXC runtime."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

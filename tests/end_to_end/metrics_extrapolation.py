@@ -4,8 +4,6 @@ Counters and wait times grow at their observed rate, and all other values stay c
 assume the wrong name or meaning for a metric.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import subprocess

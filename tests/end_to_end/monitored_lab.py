@@ -6,8 +6,6 @@ This command injects one fault after another, which takes ten minutes. It prints
 and their delay.
 """
 
-from __future__ import annotations
-
 import json
 import math
 import re

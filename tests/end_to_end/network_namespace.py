@@ -1,7 +1,5 @@
 """Run test code in its own network namespace."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

@@ -1,7 +1,5 @@
 """Owners and servers for tests of container networking in a lab."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

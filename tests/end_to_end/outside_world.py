@@ -10,8 +10,6 @@ root, this runs any command on the machine, and removes the world and its lab wh
     python -m tests.end_to_end.outside_world [--wheels DIRECTORY] [--image NAME:TAG=ROOTFS.tar] -- bash
 """
 
-from __future__ import annotations
-
 import argparse
 import importlib.metadata
 import os

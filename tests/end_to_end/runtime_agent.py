@@ -6,8 +6,6 @@ The arguments are one of:
     start ROOT CGROUP_ROOT IMAGE KIND          Start containers until this process is killed.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

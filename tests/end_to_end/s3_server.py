@@ -1,7 +1,5 @@
 """Run SeaweedFS as an S3 server on a lab's first node."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from pathlib import Path

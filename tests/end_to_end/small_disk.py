@@ -1,7 +1,5 @@
 """Move a lab node's data directory to a small disk that tests can fill or freeze."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Test the real rules and packet queue between two nodes, one of which has a single container address."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """An agent that cannot start prints the reason in one line, and a signal stops an agent at any time."""
 
-from __future__ import annotations
-
 import signal
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Test the alerts in packaging/prometheus with promtool, and with a real Prometheus that monitors a lab."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Test the API over real TCP and Unix sockets, with persistent connections and misbehaving clients."""
 
-from __future__ import annotations
-
 import importlib.util
 import socket
 import stat

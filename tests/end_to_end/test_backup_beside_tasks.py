@@ -1,7 +1,5 @@
 """Backups succeed while real containers start and exit on their volume."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Backups with real restic recover from damage, full disks and lost hosts."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

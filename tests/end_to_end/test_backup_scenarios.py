@@ -1,7 +1,5 @@
 """Long scenarios of backups and the ingress."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import time

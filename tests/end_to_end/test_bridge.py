@@ -1,7 +1,5 @@
 """Test the network bridge for a node's containers on the real kernel."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

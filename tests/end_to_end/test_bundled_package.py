@@ -3,8 +3,6 @@
 The machines have no Python, LXC, etcd or compiler. They share this machine's kernel. The tests run in order.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

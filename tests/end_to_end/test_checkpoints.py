@@ -1,7 +1,5 @@
 """Checkpoints of real programs in containers, across kills and host failures."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A highly available cluster is backed up, destroyed, and restored onto three new hosts as the manual describes."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

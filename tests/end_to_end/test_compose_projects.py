@@ -1,7 +1,5 @@
 """`fofoca compose` manages a project as a whole, on a real cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

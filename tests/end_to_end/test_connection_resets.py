@@ -1,7 +1,5 @@
 """Idle clients behind a stateful firewall are reset when their service instance is lost with its host."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Every console view passes axe's checks for WCAG 2.2 AA, in light and dark mode and on wide and narrow screens."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end import axe

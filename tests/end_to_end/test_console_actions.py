@@ -1,7 +1,5 @@
 """Diagnose and fix problems through the web console, in a real browser against a real agent."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import urllib.request

@@ -3,8 +3,6 @@
 FOFOCA_TEST_BACKLOG selects a smaller backlog, which must be a multiple of 4 and at least 400.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

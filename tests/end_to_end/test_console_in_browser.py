@@ -1,7 +1,5 @@
 """Test the web console in a real browser, against real agents that run plain processes as tasks."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Click the console's actions on objects that need containers, in a real browser against a lab."""
 
-from __future__ import annotations
-
 import shutil
 from urllib.parse import urlsplit
 

@@ -1,7 +1,5 @@
 """Tasks that run one after another in a reused container each see it as if it were new."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

@@ -4,8 +4,6 @@ The lab uses LXC when run as root, and plain processes otherwise. The tests shar
 that kill nodes come last, and each restarts the nodes that it killed.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """`resources.daemon_cores` pins the daemons, including those that an earlier agent started, and no task."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

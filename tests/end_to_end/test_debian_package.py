@@ -1,7 +1,5 @@
 """`make deb` builds a package whose installation, upgrade, removal and purge preserve the operator's changes."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -3,8 +3,6 @@
 It forwards names that belong to no task to the host's servers.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

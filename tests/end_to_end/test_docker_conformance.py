@@ -2,8 +2,6 @@
 tests/end_to_end/docker/reference.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

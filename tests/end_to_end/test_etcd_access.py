@@ -1,7 +1,5 @@
 """Test access to an etcd that requires certificates or passwords, or that has an unavailable member."""
 
-from __future__ import annotations
-
 import datetime
 import ipaddress
 import threading

@@ -1,7 +1,5 @@
 """Test home nodes that keep their ledger in a real etcd, during an etcd outage and after a home node fails."""
 
-from __future__ import annotations
-
 import json
 import signal
 import urllib.error

@@ -1,7 +1,5 @@
 """A real member of the cluster's etcd recovers automatically after it runs out of space."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

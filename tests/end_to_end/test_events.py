@@ -1,7 +1,5 @@
 """The event stream of real agents is durable, and a follower misses no events when an agent is killed."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Test `exec`, `cp`, `freeze`, `thaw`, `run`, shared uploads and warm Python workers in a real lab."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pty

@@ -1,7 +1,5 @@
 """Uploads, artifacts, retries, workflows and reruns through the command line, in a lab of plain processes."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator

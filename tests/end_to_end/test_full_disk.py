@@ -1,7 +1,5 @@
 """A node whose disk is filled by a container refuses new work, keeps its running tasks, and recovers."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """A container responds when a hosting platform's reverse proxy sends a request to any node of a real lab."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The example configurations in docs/examples/gateway work with the real reverse proxies in front of a gateway."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

@@ -3,8 +3,6 @@
 Five agents in network namespaces face packet loss, a partition, a kill and a restart. The other tests use loopback.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

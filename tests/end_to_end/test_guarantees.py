@@ -3,8 +3,6 @@
 Failures print their seed.
 """
 
-from __future__ import annotations
-
 import random
 import signal
 import threading

@@ -1,7 +1,5 @@
 """A highly available cluster loses no job when hosts are lost together with their disks."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """After a power failure, an agent reports what it waits for, and the jobs of a host that stays off are taken over."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -3,8 +3,6 @@
 A probe reports the failure and never outlives its timeout.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable
 from pathlib import Path

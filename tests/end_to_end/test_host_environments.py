@@ -6,8 +6,6 @@ Each setup is created on the first node of one lab, with the real program or wit
 must then have full connectivity, either at once or after the commands that `fofoca node check` suggests.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

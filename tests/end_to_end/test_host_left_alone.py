@@ -1,7 +1,5 @@
 """A lab node resembles a real host, and Fofoca leaves alone what the host's operator has set up on it."""
 
-from __future__ import annotations
-
 import json
 import os
 import resource

@@ -2,8 +2,6 @@
 over.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Host volumes on a file system that cannot be idmapped. ramfs is one, and tests/hosts repeats this on NFS."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

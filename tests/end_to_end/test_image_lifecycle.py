@@ -1,7 +1,5 @@
 """Import images from a docker-archive, run containers from them and remove them, on real LXC nodes."""
 
-from __future__ import annotations
-
 import hashlib
 import shutil
 from pathlib import Path

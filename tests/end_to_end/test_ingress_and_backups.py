@@ -3,8 +3,6 @@
 The tests share one highly available lab, and the last one destroys a host.
 """
 
-from __future__ import annotations
-
 import json
 import shutil
 import time

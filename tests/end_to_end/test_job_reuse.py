@@ -1,7 +1,5 @@
 """Separate batch scripts of one owner share a container, and each behaves as it would in a new one."""
 
-from __future__ import annotations
-
 import math
 import os
 import subprocess

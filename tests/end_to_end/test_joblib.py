@@ -1,7 +1,5 @@
 """joblib's batches on warm workers behave like jobs of their own. The agents run plain processes."""
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

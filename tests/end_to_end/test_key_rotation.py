@@ -1,7 +1,5 @@
 """During a key rotation, jobs keep running, unreachable nodes catch up, and tokens expire with their key."""
 
-from __future__ import annotations
-
 import signal
 import threading
 import time

@@ -4,8 +4,6 @@ is removed.
 When run as a program with the arguments `DIRECTORY CGROUP_ROOT IMAGE`, this module acts as that agent.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Test the lab's lifecycle. Partly created, crashed and repeatedly created labs leave nothing behind."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

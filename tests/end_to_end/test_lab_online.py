@@ -1,7 +1,5 @@
 """A lab as a new user's trial. Everything runs in the sealed world of `outside_world.py`."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Damage, repair and restore a node's ledger, using real agents with plain processes as tasks."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the ledger on btrfs, where overwriting data needs new space, with a full disk and with an exhausted quota."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -2,8 +2,6 @@
 another.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import time

@@ -1,7 +1,5 @@
 """Each real container gets only its own devices, together with the settings from the vendor's CDI specification."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

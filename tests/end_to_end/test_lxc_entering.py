@@ -1,7 +1,5 @@
 """A command that enters a container is confined like the container and inherits nothing from the caller."""
 
-from __future__ import annotations
-
 import io
 import os
 import subprocess

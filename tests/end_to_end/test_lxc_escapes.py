@@ -4,8 +4,6 @@ This module covers system calls, resource exhaustion, and information in /proc a
 attempts from a shell.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

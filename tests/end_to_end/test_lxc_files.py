@@ -1,7 +1,5 @@
 """Volumes, scratch space, tmpfs mounts and secrets of real containers match the request and expose no other files."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Test image configuration and stacked images with real containers."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Test which actions root inside a container is denied, and that ordinary work is still possible."""
 
-from __future__ import annotations
-
 import os
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Limits are set in the right control groups, and failures are reported in terms that an operator understands."""
 
-from __future__ import annotations
-
 import re
 from contextlib import suppress
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A real container with the login profile opens only its own GPUs, although the node lists none of the others."""
 
-from __future__ import annotations
-
 import os
 import stat
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that the meters of real containers count peaks, short tasks and hidden files, but not the page cache."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

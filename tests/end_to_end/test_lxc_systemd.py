@@ -1,7 +1,5 @@
 """Run this machine's systemd as PID 1 of a container, and test the restrictions of its control group."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Programs that search for their cgroup find the job's memory limit."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The tests need only the packages of `make setup`. Where containers cannot run, tasks run as plain processes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

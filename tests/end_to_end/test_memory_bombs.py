@@ -1,7 +1,5 @@
 """Memory bombs of every kind on a real node never affect tasks that stay within their memory request."""
 
-from __future__ import annotations
-
 import math
 import re
 import signal

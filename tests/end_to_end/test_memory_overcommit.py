@@ -1,7 +1,5 @@
 """With real memory overcommit, growing batch tasks kill no service and do not loop through evictions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

@@ -1,7 +1,5 @@
 """Open MPI and UCX do not choose the container bridge, whichever interfaces a user includes or excludes."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

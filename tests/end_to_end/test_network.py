@@ -1,7 +1,5 @@
 """Test container networking with two nodes and two owners, using real bridges, firewall rules and routes."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -4,8 +4,6 @@ Containers have no raw sockets and BusyBox has no UDP client, so some checks run
 network namespace.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

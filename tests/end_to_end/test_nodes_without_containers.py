@@ -1,7 +1,5 @@
 """A host without LXC, or an agent without a key, gives nobody more access than a complete one."""
 
-from __future__ import annotations
-
 import json
 import os
 import time

@@ -1,7 +1,5 @@
 """Check with schemathesis that a real agent's API conforms to its OpenAPI description."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A user with a token gets the same results on macOS and Windows as on Linux."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ The machines are copies of this one, so the unbundled old package uses its Pytho
 Debian 12, etcd then goes from 3.4 to 3.5. The tests run in order.
 """
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """For each placement policy, real agents and the simulator choose the same nodes."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 from random import Random

@@ -1,7 +1,5 @@
 """Fofoca reads an image in each of the formats that Podman can save."""
 
-from __future__ import annotations
-
 import io
 import shutil
 import subprocess

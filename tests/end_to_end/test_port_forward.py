@@ -1,7 +1,5 @@
 """`fofoca port-forward` reaches servers that listen only on a task's loopback interface."""
 
-from __future__ import annotations
-
 import os
 import re
 import socket

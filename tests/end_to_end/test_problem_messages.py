@@ -1,7 +1,5 @@
 """Real agents report an expiring API certificate, and call a real webhook."""
 
-from __future__ import annotations
-
 import json
 import threading
 from datetime import UTC, datetime, timedelta

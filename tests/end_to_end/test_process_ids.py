@@ -1,7 +1,5 @@
 """Containers that run at the same time have different process IDs, however they are started."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """No task enters its owner's isolated project, however it starts and on whichever node the project runs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Each call of an executor has its own inputs, limits and output, and can run in the user's directory."""
 
-from __future__ import annotations
-
 import glob
 import logging
 import os

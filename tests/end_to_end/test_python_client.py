@@ -1,7 +1,5 @@
 """The Python client and the executor against one lab. The lab runs plain processes, so the tests need no root."""
 
-from __future__ import annotations
-
 import asyncio
 import concurrent.futures
 import importlib

@@ -1,7 +1,5 @@
 """Large results of Python calls, in a lab of plain processes."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

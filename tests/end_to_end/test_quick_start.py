@@ -1,7 +1,5 @@
 """The quick start, its example and the first guide work as documented, with and without containers."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """A rebalance in a highly available lab, under HTTP load."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

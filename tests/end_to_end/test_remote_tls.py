@@ -1,7 +1,5 @@
 """A user on one lab node works through the API of another, with nothing but an address and a token."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from pathlib import Path

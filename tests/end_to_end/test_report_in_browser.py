@@ -1,7 +1,5 @@
 """The simulator's report renders offline in a real browser, with no console errors."""
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

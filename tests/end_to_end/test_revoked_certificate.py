@@ -1,7 +1,5 @@
 """The ingress replaces a certificate that Pebble has revoked. Pebble listens only inside the lab."""
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

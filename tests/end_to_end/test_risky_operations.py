@@ -3,8 +3,6 @@
 In release 496f168, each of these commands exited with 0.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Test which runtime `open_runtime` selects, and its errors when a runtime is unavailable."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

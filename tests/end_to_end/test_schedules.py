@@ -1,7 +1,5 @@
 """The manual's example of a schedule works in a lab."""
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

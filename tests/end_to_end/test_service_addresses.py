@@ -1,7 +1,5 @@
 """A service keeps one address for its lifetime, so programs that resolve its name only once keep working."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

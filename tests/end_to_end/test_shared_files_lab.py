@@ -1,7 +1,5 @@
 """Root's lab runs work in the real directory, and a running lab can grow."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The simulator matches the real system: a workload is placed on the same nodes by real agents and by virtual hosts."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from math import inf
 from pathlib import Path

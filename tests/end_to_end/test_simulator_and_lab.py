@@ -2,8 +2,6 @@
 analysis.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """With default options, Redis in the home of a site loses no write through restarts, drains and moves."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Iterator

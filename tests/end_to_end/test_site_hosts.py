@@ -4,8 +4,6 @@ The accounts and mounts exist only in the mount namespace of one lab node. A FUS
 file server that has stopped responding.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import shlex

@@ -2,8 +2,6 @@
 and failures.
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from collections import Counter

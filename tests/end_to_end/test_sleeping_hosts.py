@@ -1,7 +1,5 @@
 """Idle nodes of a lab really stop, and return for a gang."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 import pytest

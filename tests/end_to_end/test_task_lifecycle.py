@@ -1,7 +1,5 @@
 """Test health checks, freezing, signals and log following with real containers, through any node of a lab."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Short array tasks that real workers run from ranges behave like individual tasks, even when processes are killed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import suppress

@@ -3,8 +3,6 @@
 No job is lost, as the manual states.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Jobs in a copy leave a directory as the same commands leave its twin locally, or Fofoca fails and names the path."""
 
-from __future__ import annotations
-
 import os
 import random
 import re

@@ -3,8 +3,6 @@
 The tests share an HA lab with the default timings, in which every node runs clients that never retry.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """Request and update limits on a lab of two nodes, and check the kernel's values and the refusals."""
 
-from __future__ import annotations
-
 import tempfile
 from pathlib import Path
 from typing import Any

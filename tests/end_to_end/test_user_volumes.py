@@ -3,8 +3,6 @@
 It is never recreated on another node.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -1,7 +1,5 @@
 """Volume, secret and confinement options reach the container from the command line, on a real LXC node."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

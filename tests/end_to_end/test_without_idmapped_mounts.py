@@ -1,7 +1,5 @@
 """A node whose file system cannot be idmapped runs jobs with uploads, and leaves volumes to other nodes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 from collections.abc import Iterator

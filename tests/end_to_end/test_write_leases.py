@@ -1,7 +1,5 @@
 """Real containers on a cut-off node are frozen before they are replaced, and continue if they were not."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import groupby
 

@@ -6,8 +6,6 @@ job ID on the page is replaced by the ID that the cluster assigned. The first `$
 file.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

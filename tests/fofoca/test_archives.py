@@ -1,7 +1,5 @@
 """Archives are deterministic, and extraction stays inside its directory."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

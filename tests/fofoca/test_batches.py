@@ -1,7 +1,5 @@
 """The calls of a `map` behave like single calls, whatever the size of their batches. The workers are real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

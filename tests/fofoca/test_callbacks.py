@@ -1,7 +1,5 @@
 """`Executor.shutdown` and the exit of the interpreter wait for done callbacks. The tests finish the futures."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import threading

@@ -1,7 +1,5 @@
 """The client-only distribution contains only `fofoca`, which imports lazily and without Linux-only modules."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

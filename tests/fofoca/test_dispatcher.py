@@ -1,7 +1,5 @@
 """How `Executor.submit` assigns calls to jobs, in virtual time, and how the worker limits a shared job."""
 
-from __future__ import annotations
-
 import linecache
 import os
 import pickle

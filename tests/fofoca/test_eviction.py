@@ -1,7 +1,5 @@
 """The conditions under which the cluster may evict the stored archive of large results."""
 
-from __future__ import annotations
-
 import pickle
 from types import SimpleNamespace
 

@@ -4,8 +4,6 @@ Each future and each item of a map must give the value of a local run, or an err
 takes the place of the driver and of its threads. Run more seeds with FOFOCA_EXECUTOR_SEEDS=20000.
 """
 
-from __future__ import annotations
-
 import gc
 import os
 import random

@@ -1,7 +1,5 @@
 """The retry rules and exactly-once submission, in virtual time against a scripted network."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass, field
 from typing import Any

@@ -1,7 +1,5 @@
 """The client's keyword arguments follow the option table and produce the same jobs as the command line."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import signal

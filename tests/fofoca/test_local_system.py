@@ -1,7 +1,5 @@
 """The client's rules for macOS and Windows, as far as Linux can run them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

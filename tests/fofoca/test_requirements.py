@@ -1,7 +1,5 @@
 """The forms of `pip=`."""
 
-from __future__ import annotations
-
 from importlib.metadata import version
 from pathlib import Path
 

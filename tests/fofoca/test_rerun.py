@@ -1,7 +1,5 @@
 """`Job.rerun` selects one job from the agent's response."""
 
-from __future__ import annotations
-
 from collections.abc import Generator
 from types import SimpleNamespace
 from typing import cast

@@ -1,7 +1,5 @@
 """Results keep their content on systems that forbid some names or treat different ones as equal."""
 
-from __future__ import annotations
-
 import json
 import unicodedata
 

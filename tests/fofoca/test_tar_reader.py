@@ -1,7 +1,5 @@
 """Every user of the tar reader accepts the archives of common tools, in bounded memory."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

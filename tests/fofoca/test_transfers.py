@@ -1,7 +1,5 @@
 """The wait of a transfer for a warm worker's home node that has just restarted."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """An executor detects changes to the files that it has uploaded."""
 
-from __future__ import annotations
-
 import logging
 from contextlib import closing
 from pathlib import Path

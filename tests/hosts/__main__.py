@@ -3,8 +3,6 @@
 The hosts n1, n2 and n3 keep running until `down`. The directory user is ana@corp.example.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import sys

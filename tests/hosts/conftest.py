@@ -1,7 +1,5 @@
 """Fixtures for the tests on emulated hosts. `make test-hosts` runs them, and `make test` does not."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor

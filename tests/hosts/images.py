@@ -3,8 +3,6 @@
 All builds run natively on this machine, because they would take many times longer under emulation.
 """
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import os

@@ -4,8 +4,6 @@ The hosts of a site share a bridge in a network namespace that has no route to a
 addresses of the installation guide. All state is in files, so one process can boot a site and another can use it.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import shlex

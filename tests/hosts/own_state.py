@@ -1,7 +1,5 @@
 """Check that an emulated host's own mounts, cgroups, routes, firewall rules and kernel settings are unchanged."""
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Run a copy of examples/ansible against emulated hosts, which have the names and addresses of its inventory."""
 
-from __future__ import annotations
-
 import base64
 import json
 import re

@@ -4,8 +4,6 @@ n1 and n2 get the .deb. n3 gets the .rpm, and approximates Enterprise Linux with
 kernel without PSI or AppArmor. The tests share the hosts and run in the order of this file.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

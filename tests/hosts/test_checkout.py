@@ -4,8 +4,6 @@ This covers the details of cgroup v2 and AppArmor, which the machine that runs `
 labs and tests are safe on a host that has shared mounts, NFS and a running agent of its own.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

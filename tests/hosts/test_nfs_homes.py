@@ -3,8 +3,6 @@
 The tests share the hosts and run in the order of this file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -4,8 +4,6 @@ A boot takes minutes, so the tests share the host and run in the order of this f
 The tests with the marker `short` must also pass without the others.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -3,8 +3,6 @@
 n1 is also the file server and the directory server, so n3 is the host that loses power.
 """
 
-from __future__ import annotations
-
 import json
 import re
 

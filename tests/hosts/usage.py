@@ -1,7 +1,5 @@
 """The commands that operators and users type on emulated hosts."""
 
-from __future__ import annotations
-
 from tests.hosts.images import CHECKOUT
 from tests.hosts.machines import USER, Host, wait_for
 

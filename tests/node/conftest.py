@@ -1,7 +1,5 @@
 """Fixtures for testing `AllocationRunner` with fake containers that run in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

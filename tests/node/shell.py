@@ -1,7 +1,5 @@
 """Test helpers for the scheduler driver: a state machine with its ledger, and peers on an in-memory network."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field

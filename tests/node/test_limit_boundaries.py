@@ -4,8 +4,6 @@ The values are literals, so that these tests do not follow a changed constant. T
 supervisor, in tests/node/containers/runtime/test_supervisor.py.
 """
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Iterable
 from pathlib import Path

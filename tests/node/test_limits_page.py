@@ -1,7 +1,5 @@
 """Tests that the limits in the documentation match the constants in the code."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

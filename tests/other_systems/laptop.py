@@ -3,8 +3,6 @@
 macOS is approximated by macos/sitecustomize.py. Windows is a real Python for Windows under Wine.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

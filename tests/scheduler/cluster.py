@@ -1,7 +1,5 @@
 """A simulated cluster of schedulers, and the job specifications that its tests share."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from scheduler.model.config import SchedulerConfig

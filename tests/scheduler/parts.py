@@ -1,7 +1,5 @@
 """Helpers for testing one component of the scheduler in isolation."""
 
-from __future__ import annotations
-
 from scheduler.core.clock import WallClock
 from scheduler.core.timers import Timers
 from scheduler.model.cluster_version import ActiveVersion

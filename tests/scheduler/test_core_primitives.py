@@ -2,8 +2,6 @@
 codec.
 """
 
-from __future__ import annotations
-
 import contextlib
 import itertools
 

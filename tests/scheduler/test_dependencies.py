@@ -1,7 +1,5 @@
 """Every kind of workload is a dependent of its data, and survives new ciphertexts without a restart."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.events import ResourcesMeasured, SetSchedule

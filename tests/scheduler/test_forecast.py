@@ -1,7 +1,5 @@
 """Dry runs of jobs and deployments agree with the real requests."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

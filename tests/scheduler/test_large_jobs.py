@@ -1,7 +1,5 @@
 """Jobs at the limits on dependencies, steps, array lists and ranks finish, with work that is linear in their size."""
 
-from __future__ import annotations
-
 import cProfile
 from collections import deque
 

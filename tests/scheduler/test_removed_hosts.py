@@ -1,7 +1,5 @@
 """Tests for the effects of removed hosts and failover agents on schedules, services and usage."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace as replace_plan
 

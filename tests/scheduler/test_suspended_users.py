@@ -1,7 +1,5 @@
 """Nothing starts for a suspended user, and everything continues after the user is resumed."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

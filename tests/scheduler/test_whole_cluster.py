@@ -2,8 +2,6 @@
 reasons for pending jobs.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.events import CancelJob, SetAccepting, SubmitJob

@@ -1,7 +1,5 @@
 """The guards of the write lease protocol against delayed messages, restarts and a former home node."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

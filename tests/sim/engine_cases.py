@@ -1,7 +1,5 @@
 """For each feature of `sim.replay.engines`, two small scenarios that differ only in that feature."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from math import inf
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ etcd, because both sides of a partition can write. Programs fail, have no effect
 Leaders crash during transitions, and operators send requests and switch hosts on by hand.
 """
 
-from __future__ import annotations
-
 import sys
 from collections import Counter
 from dataclasses import replace

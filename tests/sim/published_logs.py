@@ -1,7 +1,5 @@
 """Access to published workload logs for replay tests."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

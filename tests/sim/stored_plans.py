@@ -6,8 +6,6 @@ before you fix the bug that a seed has found:
     python -m tests.sim.stored_plans SEED NAME
 """
 
-from __future__ import annotations
-
 import json
 import sys
 from pathlib import Path

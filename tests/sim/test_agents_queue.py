@@ -1,7 +1,5 @@
 """Used as a planner, the agents' queue starts the same jobs as a real cluster with the same settings."""
 
-from __future__ import annotations
-
 import json
 import random
 from collections.abc import Iterable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """Compare `Releases` and `Profile` with naive lists and sums."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from math import inf

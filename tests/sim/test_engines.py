@@ -1,7 +1,5 @@
 """Each engine starts jobs as the agents do for every feature that it declares, and reports the other features."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.settings import KINDS, PreemptMode

@@ -1,7 +1,5 @@
 """The fast approximation of the agents' queue produces the same waits."""
 
-from __future__ import annotations
-
 from collections import Counter
 from random import Random
 from unittest.mock import patch

@@ -1,7 +1,5 @@
 """Compare the fragmentation measure with its definition."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """`FreeIndex` finds the same node as a scan of all nodes."""
 
-from __future__ import annotations
-
 import random
 from fractions import Fraction
 

@@ -1,7 +1,5 @@
 """Fofoca's task history can be exported as CSV or SWF and read back as a trace."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 from typing import Any

@@ -3,8 +3,6 @@
 If a value is ambiguous, the error shows the value and a fix. Every assumption is reported.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

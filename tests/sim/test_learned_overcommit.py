@@ -1,7 +1,5 @@
 """Test learned overcommit rules on the usage recordings of machines."""
 
-from __future__ import annotations
-
 import math
 import random
 from array import array

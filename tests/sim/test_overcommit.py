@@ -2,8 +2,6 @@
 conserved.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 from math import inf

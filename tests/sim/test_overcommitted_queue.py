@@ -1,7 +1,5 @@
 """Overcommit slows batch jobs down and evicts them. The expected times are computed by hand."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """Simulations run a user's placement policy or planner, and stop if it is faulty."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Compare the fast planners with naive reference implementations, and check the invariants of every schedule."""
 
-from __future__ import annotations
-
 import heapq
 import random
 from collections.abc import Callable

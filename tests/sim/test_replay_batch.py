@@ -1,7 +1,5 @@
 """Test the conservation, determinism and interruption of batch replays."""
 
-from __future__ import annotations
-
 import io
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Test the options, output and exit codes of `fofoca sim run`."""
 
-from __future__ import annotations
-
 import json
 import os
 import signal

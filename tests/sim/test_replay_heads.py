@@ -1,7 +1,5 @@
 """The simulator's queues protect each node for the best-ranked job that is waiting for it, as the agents do."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Replay batch traces through complete agent state machines. Every job finishes even when hosts fail."""
 
-from __future__ import annotations
-
 import json
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test node-level replay: the published figures, conservation of resources, and the behaviour of each policy."""
 
-from __future__ import annotations
-
 import csv
 import io
 import os

@@ -1,7 +1,5 @@
 """When processors fail, the central planner starts jobs at the same times as the agents and loses no job."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from math import inf
 

@@ -1,7 +1,5 @@
 """Replays of KTH-SP2 reproduce the published figures to all printed digits."""
 
-from __future__ import annotations
-
 import functools
 
 import pytest

@@ -1,7 +1,5 @@
 """Compare the parsing and replay of unusual traces with an independent, naive implementation."""
 
-from __future__ import annotations
-
 import gzip
 import random
 from pathlib import Path

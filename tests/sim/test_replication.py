@@ -1,7 +1,5 @@
 """The state machines of the managed etcd keep their guarantees under faults, and the simulation detects violations."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules that the simulations and the endurance test share accept correct histories and report wrong ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.job import OnLost, State

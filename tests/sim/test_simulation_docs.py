@@ -1,7 +1,5 @@
 """The simulator's examples in the manual run, and the documented public names exist."""
 
-from __future__ import annotations
-
 import doctest
 import importlib
 import os

@@ -1,7 +1,5 @@
 """Sites survive a morning rush while the cluster has memory for it, and `fofoca sim rush` finds that cluster."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

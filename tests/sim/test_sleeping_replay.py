@@ -1,7 +1,5 @@
 """Hosts sleep in a replay. The expected times are computed by hand."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.power.controller import KILL_MARGIN_S

@@ -1,7 +1,5 @@
 """Files from other schedulers, from Kubernetes and from spreadsheets are all read as the same jobs and pods."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

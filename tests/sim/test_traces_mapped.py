@@ -1,7 +1,5 @@
 """Any CSV file can be read through a mapping, and errors in either are reported."""
 
-from __future__ import annotations
-
 from math import inf
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The output of sacct is read as a batch workload, and invalid lines are counted with their line numbers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

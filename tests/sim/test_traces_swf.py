@@ -1,7 +1,5 @@
 """Test which lines the SWF reader accepts as jobs, omits, or counts as bad."""
 
-from __future__ import annotations
-
 import gzip
 import io
 import os

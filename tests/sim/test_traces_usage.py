@@ -1,7 +1,5 @@
 """Every history format supplies the usage of a job that used a quarter of its 4 cores and half of its 4 GiB."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

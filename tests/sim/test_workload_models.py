@@ -2,8 +2,6 @@
 describes.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Stored fault plans that once violated a guarantee: they pass now, and still fail if the fix is removed."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 

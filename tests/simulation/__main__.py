@@ -1,7 +1,5 @@
 """Run workloads and faults on simulated clusters of real agents. Exits with code 1 on a violation."""
 
-from __future__ import annotations
-
 import argparse
 import fnmatch
 import os

@@ -10,8 +10,6 @@
 One seed gives one trace, provided that PYTHONHASHSEED is fixed.
 """
 
-from __future__ import annotations
-
 import gc
 import inspect
 import io

@@ -8,8 +8,6 @@ Unlike the general workload, it calls the store directly, so that it sees the va
 - After the faults, all agents run, all replicas and keys agree, and etcd has full redundancy.
 """
 
-from __future__ import annotations
-
 import random
 import shutil
 from collections.abc import Awaitable, Callable, Iterator

@@ -1,7 +1,5 @@
 """A simulated host: its disk, its containers, and a real agent under a service manager."""
 
-from __future__ import annotations
-
 import base64
 import signal
 import socket

@@ -4,8 +4,6 @@ Every written value is unique, and every write returns the value that it replace
 follows from the history, and needs no search.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from math import inf

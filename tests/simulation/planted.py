@@ -1,7 +1,5 @@
 """Plant small faults in the product, to show that the checks find them. A fault changes only one forked process."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Follow the published ports of services through the hosts' rules, and record where they lead after every change."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Record when containers gain and lose their paths to each other, after every change of a host's rules or routes."""
 
-from __future__ import annotations
-
 import itertools
 from typing import TYPE_CHECKING, NamedTuple
 

@@ -1,7 +1,5 @@
 """Run plans on simulated clusters, each in a process of its own."""
 
-from __future__ import annotations
-
 import gc
 import importlib
 import multiprocessing

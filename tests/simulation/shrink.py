@@ -1,7 +1,5 @@
 """Reduce a failing plan to a few steps that violate the same guarantee."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Access to the site components of simulated agents."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Measure the share of the statements inside functions that simulations execute. Imports do not count."""
 
-from __future__ import annotations
-
 import ast
 import tempfile
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Store shrunk plans in regressions/. A seed would not do, because its plan changes with every new route or option."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

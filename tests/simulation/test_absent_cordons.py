@@ -1,7 +1,5 @@
 """Cordons and drains of hosts that are asleep or have failed."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import IMAGE, HostSpec

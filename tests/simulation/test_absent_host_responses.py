@@ -1,7 +1,5 @@
 """Every GET route responds as before, or names the host, after a host has gone to sleep or has failed."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 

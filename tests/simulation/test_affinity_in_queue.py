@@ -1,7 +1,5 @@
 """A job whose placement rule depends on other tasks does not block the queue, and starts once the rule is met."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Volumes are backed up without any command, within a share of the disk, and survive the loss of their host."""
 
-from __future__ import annotations
-
 import random
 import shutil
 

@@ -1,7 +1,5 @@
 """Whole agents start small jobs beside the capacity that is reserved for the head of the queue."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec, simulated

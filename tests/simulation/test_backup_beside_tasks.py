@@ -1,7 +1,5 @@
 """A backup succeeds and is consistent while the tasks of its volume start and exit."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Backups resume without an operator after a repository is damaged, full or lost, and the history survives."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

@@ -1,7 +1,5 @@
 """Whole agents keep jobs away from a node on which their tasks cannot start or always fail."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

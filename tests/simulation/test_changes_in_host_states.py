@@ -1,7 +1,5 @@
 """Guarantee 13 for every kind of object, in every state of the host through which the objects were created."""
 
-from __future__ import annotations
-
 import sys
 
 import pytest

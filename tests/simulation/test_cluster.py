@@ -1,7 +1,5 @@
 """The simulated cluster is repeatable, and each of its faults has the effect that it claims."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

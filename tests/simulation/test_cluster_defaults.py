@@ -1,7 +1,5 @@
 """A new cluster is strict and has volumes, and an upgraded one keeps its choices."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

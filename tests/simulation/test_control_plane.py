@@ -1,7 +1,5 @@
 """The control plane keeps its guarantees under faults, and its stress test detects violations."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.store import quorum

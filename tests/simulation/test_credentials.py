@@ -1,7 +1,5 @@
 """Tokens and invitations can be listed and revoked through any node."""
 
-from __future__ import annotations
-
 import time
 
 import trio

@@ -1,7 +1,5 @@
 """The deployments of a project take turns, and a rollback after a failed one ends on the last good release."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """An image whose files are all empty, such as a layer of marker files, spreads like any other."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import HostSpec, image_archive, simulated

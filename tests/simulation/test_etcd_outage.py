@@ -1,7 +1,5 @@
 """Nodes protect themselves and their services while etcd has no quorum and their writes are pending."""
 
-from __future__ import annotations
-
 from contextlib import asynccontextmanager
 
 import pytest

@@ -1,7 +1,5 @@
 """Operations that need a removed host, and hosts that start under its name."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

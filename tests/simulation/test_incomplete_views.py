@@ -1,7 +1,5 @@
 """Decisions do not rely on a status that is missing, truncated or out of date."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A mistake in the settings of the ingress is reported, and interrupts no host name."""
 
-from __future__ import annotations
-
 import datetime
 import time
 

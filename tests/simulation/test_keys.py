@@ -1,7 +1,5 @@
 """Key rotation in a highly available cluster with failed hosts."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import HostSpec, simulated

@@ -1,7 +1,5 @@
 """Every acknowledged object exists until a user removes it, through partitions and failures of hosts."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from dataclasses import dataclass, field

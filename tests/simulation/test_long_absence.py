@@ -1,7 +1,5 @@
 """A host that returns to a highly available cluster after every tombstone has expired."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A change of a service takes effect at most once, even if its controller's response is lost."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

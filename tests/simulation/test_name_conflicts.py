@@ -1,7 +1,5 @@
 """A new host cannot take the name of a running host, but can take that of a failed one."""
 
-from __future__ import annotations
-
 import trio
 
 from node.base.errors import IdentityTaken

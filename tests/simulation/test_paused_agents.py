@@ -1,7 +1,5 @@
 """A change that waits in a paused agent is reported as unconfirmed, and cannot act after its deadline."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Workloads get the volumes and secrets that their owners expect, or the owners are warned."""
 
-from __future__ import annotations
-
 import base64
 
 import trio

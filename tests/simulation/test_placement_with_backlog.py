@@ -1,7 +1,5 @@
 """Replicas and array tasks spread in the same way with and without a pending job."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """An upload that a user removed during a host's absence does not return with that host."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

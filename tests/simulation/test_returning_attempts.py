@@ -1,7 +1,5 @@
 """An attempt continues if its host returns before a successor has started."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A failed host that returns or is removed does not disturb what has replaced it, and gets its ledger back."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

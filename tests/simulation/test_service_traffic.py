@@ -1,7 +1,5 @@
 """No routine operation makes a published port fail on any node, and a version is trusted only after it has run."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -3,8 +3,6 @@
 A site has one container, whichever nodes receive its requests, even with lost calls and failed controllers.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

@@ -3,8 +3,6 @@
 `FOFOCA_SLEEP_SEEDS=50` runs more seeds. `tests/sim/power_world.py` is a faster simulation of the decisions alone.
 """
 
-from __future__ import annotations
-
 import os
 import random
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Hosts that are switched off on purpose: what they hand over, and how the cluster treats them."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """Compare the schedules of three imported sites with those of real Slurm."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The agents back up the cluster's state by themselves, and a backup on request adds images and files."""
 
-from __future__ import annotations
-
 import stat
 
 import msgspec

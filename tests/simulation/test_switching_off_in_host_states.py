@@ -1,7 +1,5 @@
 """Guarantee 14 for every kind of work, and in every state of the host that runs it."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

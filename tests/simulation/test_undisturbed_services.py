@@ -1,7 +1,5 @@
 """Agent restarts and temporary faults of nodes neither stop nor duplicate the instances of a service."""
 
-from __future__ import annotations
-
 from unittest.mock import patch
 
 import pytest

@@ -1,7 +1,5 @@
 """A version is proved only after its monitoring period, and the last proved version stays available."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

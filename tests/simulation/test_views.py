@@ -1,7 +1,5 @@
 """Every node's API describes hosts and services, whichever agents play the internal roles."""
 
-from __future__ import annotations
-
 import time
 
 import trio

@@ -1,7 +1,5 @@
 """A volume's backup survives faults and the loss of the volume's host."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

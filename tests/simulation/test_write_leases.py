@@ -1,7 +1,5 @@
 """With default options, a task that writes lasting files has one writer at a time, and an outage costs no progress."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 As a program, this prints their files, which `make check-systems` passes to mypy.
 """
 
-from __future__ import annotations
-
 import ast
 from collections import defaultdict
 from collections.abc import Iterator

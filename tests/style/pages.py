@@ -1,7 +1,5 @@
 """Find the manual's anchors, and the pages that released programs name."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections import Counter

@@ -1,7 +1,5 @@
 """Cached syntax trees of the source files, which several tests walk."""
 
-from __future__ import annotations
-
 import ast
 from functools import cache
 from pathlib import Path

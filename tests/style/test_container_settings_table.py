@@ -1,8 +1,6 @@
 """node/containers/README.md lists every container setting of a job, and refers only to tests and options
 that exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

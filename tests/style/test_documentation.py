@@ -1,7 +1,5 @@
 """The documentation matches the programs."""
 
-from __future__ import annotations
-
 import re
 
 import click

@@ -1,7 +1,5 @@
 """Gossiped state is identified only by its key, so no two components may use the same key."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """tests/GUARANTEES.md has a row for each guarantee, and the tests and checks that it names exist."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Imports follow the layer order, and the state machine packages stay pure."""
 
-from __future__ import annotations
-
 import ast
 import re
 from graphlib import CycleError, TopologicalSorter

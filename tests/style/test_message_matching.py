@@ -1,7 +1,5 @@
 """Code branches on error codes, never on the words of Fofoca's own messages."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Every input of the packages is pinned by checksum, and the build uses no other file."""
 
-from __future__ import annotations
-
 import email
 import hashlib
 import re

@@ -1,7 +1,5 @@
 """Tests wait for conditions and gates. They do not sleep, assert elapsed time, or run again after a failure."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The project files and modules that comments and pages mention exist."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

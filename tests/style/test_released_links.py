@@ -1,7 +1,5 @@
 """The pages that a released program names in its help, errors, alerts or configuration files still exist."""
 
-from __future__ import annotations
-
 import ast
 import re
 

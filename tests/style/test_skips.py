@@ -1,7 +1,5 @@
 """In CI, a skip fails the run unless tests/skips.py lists it."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

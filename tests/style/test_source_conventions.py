@@ -1,7 +1,5 @@
 """Check source conventions: size limits, module docstrings, no unfinished work, and pinned requirements."""
 
-from __future__ import annotations
-
 import ast
 import re
 import subprocess

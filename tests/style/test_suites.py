@@ -1,7 +1,5 @@
 """Every test belongs to one part, and CI or `make test-release` runs that part."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from pathlib import Path

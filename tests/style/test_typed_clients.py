@@ -1,7 +1,5 @@
 """Check that the Python clients use the generated requests and document types, so that mypy sees what they read."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

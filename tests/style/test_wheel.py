@@ -1,7 +1,5 @@
 """The wheel contains exactly the five packages, with all their files."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 import zipfile

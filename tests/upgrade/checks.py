@@ -1,7 +1,5 @@
 """What must hold in a cluster at every step of an upgrade."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator

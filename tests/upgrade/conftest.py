@@ -3,8 +3,6 @@
 Tests are skipped if the git history lacks the commit.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import tempfile

@@ -4,8 +4,6 @@ The values come from the simulation's generator, so most new options and fields 
 refuses all generated values, add one to `OPTION_EXAMPLES` or `SETTING_EXAMPLES`.
 """
 
-from __future__ import annotations
-
 import copy
 import json
 import random

@@ -1,7 +1,5 @@
 """An installation of one release, with its own interpreter, commands and lab, that runs users' programs."""
 
-from __future__ import annotations
-
 import os
 import pwd
 import shutil

@@ -1,7 +1,5 @@
 """A real lab in which each node runs either the released code or the current code."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

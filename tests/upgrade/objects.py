@@ -1,7 +1,5 @@
 """Every kind of cluster object that a release has, created with that release's command line."""
 
-from __future__ import annotations
-
 import shutil
 import sys
 from collections import Counter

@@ -1,7 +1,5 @@
 """Print the names that the code on the import path accepts in its records, in the form of `RELEASED_NAMES`, as JSON."""
 
-from __future__ import annotations
-
 import json
 
 from msgspec import inspect

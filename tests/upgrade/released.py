@@ -1,7 +1,5 @@
 """Run released commits, with their code from the git history and this environment's interpreter."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Every command of the releases from 0.6, classified by whether it reads or backs up a cluster."""
 
-from __future__ import annotations
-
 PASSPHRASE = "--passphrase-file ../passphrase"
 PROJECT = "-p shop"
 

@@ -4,8 +4,6 @@ Stdin has a JSON list of command lines. The output has the exit code, stdout and
 commands that the release has.
 """
 
-from __future__ import annotations
-
 import gc
 import json
 import multiprocessing

@@ -3,8 +3,6 @@
 This script runs with both the released and the current code, so it supports both module layouts.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import gc
 import inspect

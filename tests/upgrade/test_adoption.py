@@ -1,7 +1,5 @@
 """The runtime adopts a container that release 0.6 created from a template for single tasks."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Containers on two nodes reach their owner's others, and no other user's, at every stage of an upgrade."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 

@@ -1,7 +1,5 @@
 """The current agent reads everything that a released agent stored: jobs, output, settings, images, history and keys."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

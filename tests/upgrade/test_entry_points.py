@@ -1,7 +1,5 @@
 """Scripts that a release wrote to disk import Fofoca by module name, and keep working after an upgrade."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Users' programs have the same effects on the previous release and on the current code. See programs/README.md."""
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """A client that needs TLS explains what to do about an agent of release 0.10."""
 
-from __future__ import annotations
-
 import pytest
 
 from fofoca import Client

@@ -1,7 +1,5 @@
 """The `fofoca cluster backup` of every release saves a current cluster with its job archive."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.agents import Agents

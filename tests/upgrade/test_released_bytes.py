@@ -4,8 +4,6 @@ The released agents are the judges. They decode each message and cluster object 
 agent decodes every row of its ledger before it starts.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from functools import partial

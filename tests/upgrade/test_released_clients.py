@@ -1,7 +1,5 @@
 """Every released command that reads or backs up works with a current cluster that uses every feature."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The field names that agents and commands send to earlier releases exist in those releases."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """The command that runs a release's tests follows moved names, and accepts only the listed failures."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 

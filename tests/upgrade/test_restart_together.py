@@ -1,7 +1,5 @@
 """A busy cluster of an older release is upgraded by stopping all agents and starting the current ones."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.cluster_version import CURRENT

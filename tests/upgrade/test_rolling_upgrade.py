@@ -1,7 +1,5 @@
 """A busy cluster of the previous release is upgraded one node at a time, rolled back, and upgraded again."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.cluster_version import CURRENT, PREVIOUS

@@ -3,8 +3,6 @@
 New ones may be added, and existing ones may accept more values. A response may gain fields but must not lose any.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Real agents agree on the cluster version, and keep releases that it does not support out of the cluster."""
 
-from __future__ import annotations
-
 import shutil
 import signal
 

@@ -1,7 +1,5 @@
 """A command that waits during an upgrade of the package can still import the modules that it loads on first use."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

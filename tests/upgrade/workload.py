@@ -1,7 +1,5 @@
 """A workload with jobs of all kinds that run until they are signalled through a file, and that record each start."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any
 from uuid import uuid4

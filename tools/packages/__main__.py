@@ -1,7 +1,5 @@
 """Build Fofoca's packages, and print their paths."""
 
-from __future__ import annotations
-
 import argparse
 import fcntl
 import os

@@ -1,7 +1,5 @@
 """Paths, subprocesses and the cache that all steps of the build use."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import shlex

@@ -1,7 +1,5 @@
 """Pin and install packages from conda-forge with micromamba."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import tempfile

@@ -1,7 +1,5 @@
 """Download and unpack Debian's pinned binary and source packages with apt, without changing the build host."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

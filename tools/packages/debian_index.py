@@ -1,7 +1,5 @@
 """Find the current files of Debian's packages with apt, without changing the build host."""
 
-from __future__ import annotations
-
 import email
 import re
 import tempfile

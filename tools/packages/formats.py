@@ -1,7 +1,5 @@
 """Wrap the tree as a .deb, an .rpm or a tarball. Each function fills `scratch`, and returns the finished file."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 from pathlib import Path

@@ -4,8 +4,6 @@ The agent loads the host's NSS modules and libnftables. The dynamic loader would
 the name they need, such as libssl.so.3. Each bundled library therefore gets a name that no host uses.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

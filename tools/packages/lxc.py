@@ -4,8 +4,6 @@ LXC is linked dynamically, because Fofoca preloads join.c into it. It uses the h
 which systemd needs too.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import tempfile

@@ -1,7 +1,5 @@
 """Provide the ready-made programs, and compile Fofoca's own C programs for all supported hosts."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.containers.runtime.lxc.cgroup_joiner import LIBRARY

@@ -1,7 +1,5 @@
 """The file that pins every input from conda-forge and Debian. requirements/run.txt pins the Python libraries."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass
 

@@ -4,8 +4,6 @@ OpenPMIx and libevent come from conda-forge. hwloc is compiled from Debian's sou
 libxml2, ICU and libiconv, which are twenty times its size.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Assemble the tree of files that all formats install."""
 
-from __future__ import annotations
-
 import gzip
 import os
 import shutil

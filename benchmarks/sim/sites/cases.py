@@ -1,7 +1,5 @@
 """Compute a site's true answers and the planner's estimates, and cache them so that a run can resume."""
 
-from __future__ import annotations
-
 import json
 import pickle
 import subprocess

@@ -1,7 +1,5 @@
 """Draw a site from consecutive weeks of a log. Its load, rules and target depend only on its history."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 from math import ceil, log

@@ -1,7 +1,5 @@
 """Fit a table of margins to the errors of an adviser's estimates."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from statistics import quantiles

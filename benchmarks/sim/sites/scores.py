@@ -1,7 +1,5 @@
 """Score purchases against the true answers."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Sequence

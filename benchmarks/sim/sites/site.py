@@ -1,7 +1,5 @@
 """A benchmark site: the files that an adviser receives, and the true result of any purchase."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections.abc import Iterator, Sequence
 from math import ceil

@@ -1,7 +1,5 @@
 """The advice that an operator can compute without a replay."""
 
-from __future__ import annotations
-
 from itertools import product
 
 from benchmarks.sim.sites.site import HISTORY_WEEKS, PERIOD_S, PRICE, SIZE_FACTOR_MAX, Site, statistic

@@ -1,7 +1,5 @@
 """The scheduler of a benchmark site. It shares no code with Fofoca's queues, and has rules that they lack."""
 
-from __future__ import annotations
-
 from bisect import insort
 from collections import Counter
 from collections.abc import Sequence

@@ -5,8 +5,6 @@ Twelve logs are from Dror Feitelson's Parallel Workloads Archive (cs.huji.ac.il/
 repositories mochiiten9158/cqsimplus and DIR-LAB/lumos.
 """
 
-from __future__ import annotations
-
 import csv
 import gzip
 import sys

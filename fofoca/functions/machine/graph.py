@@ -1,7 +1,5 @@
 """Calls and their values: dependencies, outcomes, cancellation, release, and the repetition of lost values."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable, Sequence
 from concurrent.futures import CancelledError

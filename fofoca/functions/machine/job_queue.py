@@ -8,8 +8,6 @@ that time, the worker reports it, and the remaining calls are submitted again. A
 has run out of memory after other calls.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Hashable, Iterator, Sequence
 from dataclasses import dataclass

@@ -4,8 +4,6 @@ Python's reference counts decide how long a value is stored. Futures and unfinis
 refer to a `Source`. Workers and recipes refer to them only weakly.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple, Protocol

@@ -4,8 +4,6 @@ A large result stays on its worker, which is preferred for the calls that need i
 the worker stops for any reason that leaves time for that. Only the loss of the whole task repeats a finished call.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Limit the time of a job that several calls share. See `machine/job_queue.py`."""
 
-from __future__ import annotations
-
 import os
 import pickle
 

@@ -1,7 +1,5 @@
 """Run calls and batches, and write a job's result file."""
 
-from __future__ import annotations
-
 import io
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Give each call of a batch its own arguments."""
 
-from __future__ import annotations
-
 import io
 import pickle
 

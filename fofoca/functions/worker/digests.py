@@ -3,8 +3,6 @@
 Loggers, locks, connections and most other objects of libraries belong to one process, so their state is left out.
 """
 
-from __future__ import annotations
-
 import opcode
 import sys
 import zlib

@@ -6,8 +6,6 @@ report of `budget.py`, it is the number of started calls. Otherwise the source i
 uses the number to show each entry only once.
 """
 
-from __future__ import annotations
-
 import _thread
 import io
 import os

@@ -4,8 +4,6 @@ That is a copy which several calls receive, or a generator that the import of a 
 a generator itself. Seeding it here would silently replace the numbers that the program has chosen.
 """
 
-from __future__ import annotations
-
 import pickle
 import sys
 

@@ -5,8 +5,6 @@ If the client falls silent, its session expires. The results then become the tas
 It loads nothing, so the kernel chooses the child if the task runs out of memory.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

@@ -1,7 +1,5 @@
 """Run the executor's initializer, and preserve the state that it has set up."""
 
-from __future__ import annotations
-
 import pickle
 import sys
 

@@ -1,7 +1,5 @@
 """Unpickle calls, and replace their references to futures and stored objects with the values."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

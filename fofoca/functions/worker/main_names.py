@@ -3,8 +3,6 @@
 pickle refers to the first two only by name. The functions that a reduction calls must be sent by value.
 """
 
-from __future__ import annotations
-
 import builtins
 import sys
 import typing

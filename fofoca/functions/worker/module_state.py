@@ -3,8 +3,6 @@
 If the client could not send a value, a call fails when it uses the variable. See `module_changes.py`.
 """
 
-from __future__ import annotations
-
 import os
 import pickle
 import sys

@@ -4,8 +4,6 @@ Only the code is sent. If the task can see the module in an upload, at its origi
 packages, `__file__` points there, so that the module finds its data files and extension modules.
 """
 
-from __future__ import annotations
-
 import importlib
 import io
 import os

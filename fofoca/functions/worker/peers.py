@@ -4,8 +4,6 @@ Both sides present the certificate of their client, and trust no other. The rece
 file's size and content.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import sys

@@ -1,7 +1,5 @@
 """Set up the worker's process, run it, and make sure that it exits."""
 
-from __future__ import annotations
-
 import os
 import sys
 

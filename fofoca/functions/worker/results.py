@@ -1,7 +1,5 @@
 """Pickle the values and exceptions of calls."""
 
-from __future__ import annotations
-
 import io
 import os
 import pickle

@@ -1,7 +1,5 @@
 """The ways in which a call's result can differ from the local one. Each fails the call, unless the user accepts it."""
 
-from __future__ import annotations
-
 import os
 
 from .layout import ACCEPTED_RISKS

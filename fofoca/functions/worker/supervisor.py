@@ -9,8 +9,6 @@ journal as a checkpoint, and skips the calls that are finished. So does a rerun,
 tries again.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import pickle

@@ -1,7 +1,5 @@
 """Fail the calls that look for the client's environment variables or files, and would silently find none."""
 
-from __future__ import annotations
-
 import os
 import sys
 from typing import Any

@@ -12,8 +12,6 @@ sends None, and exits at the end of the session, so that the client can first mo
 The client's last message is None. A session that ends without it has expired, and `guard.py` saves the results.
 """
 
-from __future__ import annotations
-
 import mmap
 import os
 import pickle

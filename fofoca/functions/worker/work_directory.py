@@ -4,8 +4,6 @@ Deleting them gives each call of a warm worker the directory that a new job woul
 so a worker whose call has changed one must be replaced.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

@@ -1,7 +1,5 @@
 """Cluster keys, tokens, invitations, secrets and the suspension of users."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 

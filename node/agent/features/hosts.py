@@ -1,7 +1,5 @@
 """The record of hosts, the cluster version and high availability."""
 
-from __future__ import annotations
-
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.driver.host_removal import HostRemoval

@@ -1,7 +1,5 @@
 """The image store: announcing, copying, pulling and deleting images."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Jobs and tasks: their archive, usage, notifications, data, logs and exec sessions."""
 
-from __future__ import annotations
-
 from functools import partial
 from pathlib import Path
 

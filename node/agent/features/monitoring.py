@@ -1,7 +1,5 @@
 """Events, metrics and the history of usage."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from node.agent.features.wiring import Wiring

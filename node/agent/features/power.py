@@ -1,7 +1,5 @@
 """Sleeping hosts."""
 
-from __future__ import annotations
-
 from functools import partial
 
 from node.agent.edges import RunProgram

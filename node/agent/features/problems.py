@@ -1,7 +1,5 @@
 """The list of problems, and the messages about it."""
 
-from __future__ import annotations
-
 from node.agent.features.wiring import Wiring
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.problems.gathering import FactSources

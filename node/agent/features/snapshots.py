@@ -1,7 +1,5 @@
 """Backups of the cluster's state: on request, and as automatic snapshots."""
 
-from __future__ import annotations
-
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import backed_up_files
 from node.agent.features.hosts import FAILOVER_ONLY

@@ -1,7 +1,5 @@
 """User volumes, their transfers and their backups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from pathlib import Path
 

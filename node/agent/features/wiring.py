@@ -1,7 +1,5 @@
 """The interface through which a feature attaches itself to the agent."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 

@@ -1,7 +1,5 @@
 """Services, their rebalancing, sites and the ingress."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -4,8 +4,6 @@ Addresses at which the agent is trusted more than its users are blocked. The cal
 checked, and so must a proxy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from ipaddress import IPv6Address, ip_address, ip_network
 from typing import Protocol

@@ -4,8 +4,6 @@
 the gain would be small.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass

@@ -5,8 +5,6 @@ containers and services. Only the node that has an address is asked, because a p
 host occupies is not forwarded, and because its containers' addresses are reused.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from functools import lru_cache

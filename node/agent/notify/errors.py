@@ -1,7 +1,5 @@
 """The error of a notification's delivery."""
 
-from __future__ import annotations
-
 from node.base.errors import NodeError
 
 

@@ -1,7 +1,5 @@
 """Send email through the host's sendmail program, which handles delivery."""
 
-from __future__ import annotations
-
 import subprocess
 from collections.abc import Sequence
 from email.charset import QP, Charset

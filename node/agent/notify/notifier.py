@@ -4,8 +4,6 @@ A notification is written to disk before it is sent, so that it survives an agen
 file per notification. The file is removed when the notification is delivered or abandoned.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

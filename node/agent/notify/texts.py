@@ -3,8 +3,6 @@
 The subject matches Slurm's, because people filter their email by it.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from html import escape

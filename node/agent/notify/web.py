@@ -4,8 +4,6 @@ Redirects are not followed. A receiver's name is resolved once, and the connecti
 `addresses.py` allows. This prevents DNS rebinding.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 from collections.abc import Collection

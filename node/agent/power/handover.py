@@ -1,7 +1,5 @@
 """Hand over what the cluster needs from this host before it is switched off."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Awaitable, Callable, Sequence
 

@@ -1,7 +1,5 @@
 """Find the hosts that the cluster needs awake, whether or not they have tasks."""
 
-from __future__ import annotations
-
 from cluster.host_status import Condition
 from cluster.replication.model import NO_STATUS, HostView
 from cluster.replication.planner import MEMBERS

@@ -1,7 +1,5 @@
 """Find the services that would stay down if their hosts were switched off."""
 
-from __future__ import annotations
-
 import trio
 
 from node.peers.method import Method, msgpack

@@ -1,7 +1,5 @@
 """Commit the scheduler's changes to the power records, and run the operator's programs."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from typing import cast

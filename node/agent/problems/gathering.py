@@ -1,7 +1,5 @@
 """Read the cluster's facts from this agent's components. Nothing here blocks or calls another node."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

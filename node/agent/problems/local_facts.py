@@ -1,7 +1,5 @@
 """Publish the facts that only this agent can determine, so that every node has the same list without calling it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from ipaddress import ip_network
 from itertools import islice

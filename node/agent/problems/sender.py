@@ -1,7 +1,5 @@
 """Send the cluster's problems to their receivers. `cluster/problems/announcements.py` makes the decisions."""
 
-from __future__ import annotations
-
 import secrets
 import time
 import zlib

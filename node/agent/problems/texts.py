@@ -1,7 +1,5 @@
 """Format a message about the cluster's problems, for mail and for a webhook."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple

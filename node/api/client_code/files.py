@@ -3,8 +3,6 @@
 All types are in stub files, which only type checkers read, so that they add nothing to the start of a command.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

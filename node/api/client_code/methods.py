@@ -1,7 +1,5 @@
 """Describe the client's method for each route: its name, its arguments and its result."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Translate the API's structs to the `TypedDict`s that describe their decoded JSON."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable
 from typing import Any

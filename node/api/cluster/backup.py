@@ -1,7 +1,5 @@
 """Endpoints to back up the cluster, and to list its snapshots and the data that has only one copy."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Annotated, Literal
 

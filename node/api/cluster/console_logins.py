@@ -1,7 +1,5 @@
 """Endpoints that log a local account in to the web console."""
 
-from __future__ import annotations
-
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response

@@ -1,7 +1,5 @@
 """Decide which changes of settings the coordinator of an account may make."""
 
-from __future__ import annotations
-
 from node.base.errors import NotPermitted
 from scheduler.model.settings import Account, Association, Setting
 from scheduler.settings.associations import account_path, is_closed

@@ -3,8 +3,6 @@
 Users see the events of their own jobs, and operators see all events.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncGenerator, AsyncIterator
 from contextlib import aclosing

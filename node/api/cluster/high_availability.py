@@ -1,7 +1,5 @@
 """Endpoints to show the cluster's fault tolerance, configure high availability, and recover from a loss of quorum."""
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

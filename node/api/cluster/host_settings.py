@@ -1,7 +1,5 @@
 """Validate the cluster settings that configure hosts. Every agent applies them, so a mistake must be refused here."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 

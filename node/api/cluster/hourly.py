@@ -1,7 +1,5 @@
 """Serve the measured usage of a node, user or site, hour by hour, summed over the nodes that recorded it."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from urllib.parse import urlencode
 

@@ -2,8 +2,6 @@
 instead of a token.
 """
 
-from __future__ import annotations
-
 from typing import Annotated
 
 import msgspec

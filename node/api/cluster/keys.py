@@ -1,7 +1,5 @@
 """Endpoints to list cluster keys by ID and to change them on all nodes. Keys are never sent to a client."""
 
-from __future__ import annotations
-
 import ipaddress
 import re
 from functools import partial

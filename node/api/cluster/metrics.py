@@ -4,8 +4,6 @@ These endpoints need no token, because the metrics describe only nodes and the c
 That also bounds the number of series.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Endpoints for nodes: version, listing, membership, cordon, drain, removal, history and backup."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from typing import Any

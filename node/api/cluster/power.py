@@ -1,7 +1,5 @@
 """Endpoints that switch hosts off and on."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from functools import partial

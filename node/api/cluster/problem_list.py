@@ -1,7 +1,5 @@
 """Endpoints to list the cluster's problems, and to choose where it sends them."""
 
-from __future__ import annotations
-
 from typing import Literal
 
 import msgspec

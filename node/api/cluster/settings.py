@@ -3,8 +3,6 @@
 Only administrators can read or change the settings that configure hosts.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress

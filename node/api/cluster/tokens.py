@@ -1,7 +1,5 @@
 """Endpoints to register, list and revoke tokens."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

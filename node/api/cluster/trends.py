@@ -1,7 +1,5 @@
 """Serve the load history of the cluster or a node for the last hours, day or week."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

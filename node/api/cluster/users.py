@@ -1,7 +1,5 @@
 """Routes that show a user's workloads, and suspend and resume users."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.api.framework.forward import collect_from_all

@@ -1,7 +1,5 @@
 """Endpoints to show the cluster version, and to hold or release it."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.api.framework.request import RequestContext

@@ -5,8 +5,6 @@ lets the page load resources from this node and connect to this node only. It al
 strings can never become script.
 """
 
-from __future__ import annotations
-
 import hashlib
 from dataclasses import dataclass
 from pathlib import Path

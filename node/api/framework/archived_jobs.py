@@ -1,7 +1,5 @@
 """Serve requests about a single job from the archive, and report the gaps in the job history."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 from dataclasses import replace
 

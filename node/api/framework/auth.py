@@ -4,8 +4,6 @@ A caller is identified by a bearer token or by a local account. For a Unix socke
 opened the connection. A token takes precedence over the account.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections import OrderedDict

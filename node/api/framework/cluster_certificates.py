@@ -1,7 +1,5 @@
 """An agent's certificates from the cluster's own authority, which are issued on demand and exist only in memory."""
 
-from __future__ import annotations
-
 import ssl
 import time
 from collections.abc import Sequence

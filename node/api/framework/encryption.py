@@ -3,8 +3,6 @@
 This runs in front of the application, so it also applies while an agent waits for its ledger.
 """
 
-from __future__ import annotations
-
 import ssl
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING

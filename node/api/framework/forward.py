@@ -5,8 +5,6 @@ caller's principal inside the authenticated payload, and runs through the same r
 request is never forwarded again, which prevents loops.
 """
 
-from __future__ import annotations
-
 import re
 import secrets
 from collections.abc import Iterable

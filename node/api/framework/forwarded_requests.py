@@ -3,8 +3,6 @@
 `forward.py` sends the requests. This module runs them through the local routes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Any
 from urllib.parse import unquote

@@ -3,8 +3,6 @@
 Owning or managing a job is not sufficient, because a schedule can run as the account of the operator who created it.
 """
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 from node.api.framework.services import AdmissionRules

@@ -4,8 +4,6 @@ JSON responses get an ETag (RFC 9110). A client that sends it in If-None-Match g
 Responses larger than one packet are compressed if the client accepts gzip.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import zlib

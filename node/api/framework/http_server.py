@@ -4,8 +4,6 @@ A general-purpose server would cost more than most requests do. The request pars
 strict, and the connection is closed after any request that it rejects.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress

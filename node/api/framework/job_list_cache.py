@@ -4,8 +4,6 @@ Clients such as Slurm's assume that a job missing from the list has finished. Th
 mislead them.
 """
 
-from __future__ import annotations
-
 from collections import Counter, OrderedDict
 
 import msgspec

@@ -3,8 +3,6 @@
 A code exists only in the memory of the agent that issued it, so no other node or later agent can accept it again.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from typing import NamedTuple

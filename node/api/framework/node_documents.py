@@ -4,8 +4,6 @@ Encoding ten thousand nodes for every request would block the agent. A node is t
 has changed, and the encoder periodically yields to other trio tasks.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Collection, Mapping
 from typing import Any, NamedTuple

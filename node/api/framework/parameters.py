@@ -4,8 +4,6 @@ A mutating request with an unknown parameter is rejected, because a mistyped `?d
 read-only request succeeds and lists the unknown parameters in a header, so that newer clients keep working.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Sequence
 from contextlib import suppress

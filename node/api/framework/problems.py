@@ -5,8 +5,6 @@ specific stable identifier. `detail` is a one-line message for people. `field`, 
 value was invalid.
 """
 
-from __future__ import annotations
-
 import errno
 import secrets
 from collections.abc import Sequence

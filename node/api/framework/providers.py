@@ -5,8 +5,6 @@
 Components are matched by their types, so that a feature can supply them before its routes are imported.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import cache, partial
 from inspect import getfullargspec, isclass, unwrap

@@ -4,8 +4,6 @@ The scheduler's reasons name the job that preempted a task, which is useful to o
 if they own that job and this node is its home, because an ID would reveal that the job exists.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterator
 from typing import Any, TypeVar

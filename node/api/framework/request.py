@@ -1,7 +1,5 @@
 """The request context passed to API handlers, and helpers that read request bodies."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 

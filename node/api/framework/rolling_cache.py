@@ -5,8 +5,6 @@ A list that merges the data of all nodes normally calls every node. With `cache=
 rotate through all nodes.
 """
 
-from __future__ import annotations
-
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping

@@ -6,8 +6,6 @@ declares a handler for calls that other nodes make on a user's behalf. Both kind
 through keyword-only parameters (`providers.py`).
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence

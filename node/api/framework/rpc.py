@@ -7,8 +7,6 @@ use the exact format of node/peers/connections.py are therefore served here. All
 the ASGI application (node/api/app.py).
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractContextManager
 from typing import NamedTuple, Protocol

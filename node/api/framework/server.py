@@ -5,8 +5,6 @@ connection limit, so that remote clients who exhaust the TCP limit cannot lock o
 node/api/framework/http_server.py handles the requests.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import struct

@@ -3,8 +3,6 @@
 Jobs and nodes come from the scheduler as views, and node/api/schema/render.py converts them to documents.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager

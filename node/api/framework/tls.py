@@ -4,8 +4,6 @@ The first bytes of a connection distinguish a node's call (which has its own enc
 HTTP. encryption.py decides whether plain HTTP is allowed.
 """
 
-from __future__ import annotations
-
 import ssl
 from pathlib import Path
 

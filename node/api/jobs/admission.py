@@ -3,8 +3,6 @@
 tests/node/api/test_admission.py fails for a route that does not.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence

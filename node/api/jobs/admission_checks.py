@@ -4,8 +4,6 @@ A check has no side effects and does not depend on the route. It runs whenever a
 restricts (see `Change.affects`). Work that only continues is therefore exempt from a stricter policy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from operator import attrgetter
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A client on a node describes itself as a `Submitter`. Its commands then run wher
 that description is taken literally. docs/concepts.md has the resulting table.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -1,7 +1,5 @@
 """Apply the operator's submission rule to a new or changed job, before the limits of its user."""
 
-from __future__ import annotations
-
 from operator import attrgetter
 
 import trio

@@ -4,8 +4,6 @@ Each node has data only for its own tasks, so the node that receives the request
 highest need of any of its tasks. The instances of a service share one request, so the busiest instance decides it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 import msgspec

@@ -1,7 +1,5 @@
 """Add the services that block a job to its explanation. Regular users see only the names of their own services."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

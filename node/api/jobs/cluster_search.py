@@ -1,7 +1,5 @@
 """Run a job search on all home nodes and on the archive. Only the jobs that a response shows get a row."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

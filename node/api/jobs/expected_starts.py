@@ -1,7 +1,5 @@
 """Serve the expected start times of waiting jobs."""
 
-from __future__ import annotations
-
 from typing import Any, Literal
 
 import msgspec

@@ -4,8 +4,6 @@ Only the home node has a job's record. While it is unreachable, the containers k
 the only source of information.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

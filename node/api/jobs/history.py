@@ -1,7 +1,5 @@
 """Add archived jobs to the lists that come from the ledgers, and export a home node's finished tasks."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Collection, Iterator, Mapping, Sequence
 from typing import Any
 

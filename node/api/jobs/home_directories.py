@@ -4,8 +4,6 @@ As for sites, a directory belongs to a user if one of its path components is the
 for any other node, so the nodes with such a volume are identified by their labels.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from node.api.framework.services import Services

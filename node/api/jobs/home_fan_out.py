@@ -4,8 +4,6 @@ This module decides which home nodes to call, when to read a replicated ledger i
 reports as missing. If neither source is available, a caller can reconstruct running jobs from their executing nodes.
 """
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Fetch the job lists of other home nodes page by page, because a long list does not fit in one call."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from urllib.parse import urlencode
 

@@ -1,7 +1,5 @@
 """Cancel, hold or release many jobs with one request. Each home node receives its own jobs."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Sequence

@@ -4,8 +4,6 @@ Polling clients can request only the jobs that changed, or only the newest jobs.
 cursor for the next page.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from itertools import chain

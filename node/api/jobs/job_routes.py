@@ -4,8 +4,6 @@ The node that accepts a job becomes its home node. Later requests about the job 
 is indistinguishable from a missing one, so that IDs reveal nothing.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import msgspec

@@ -3,8 +3,6 @@
 The scheduler stores each row as an operator sees it. Redaction and the selection of fields apply to a reader's copy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from functools import lru_cache
 from typing import Any

@@ -3,8 +3,6 @@
 A job whose steps are not all available gets none. The client then requests them separately, which reports the cause.
 """
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -1,7 +1,5 @@
 """Check a job's partition against the caller's Unix groups, and reduce a list of partitions to the usable ones."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

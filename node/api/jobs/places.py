@@ -3,8 +3,6 @@
 These only add to a response, so an unreachable leader is not an error.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The addresses of tasks on nodes without containers, which use the host's network."""
 
-from __future__ import annotations
-
 from node.api.framework.services import Services
 from node.config.addresses import split_address
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME

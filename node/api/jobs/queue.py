@@ -1,7 +1,5 @@
 """Serve the queue leader's list of pending jobs, and forecasts for test submissions."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import islice
 from typing import Any

@@ -1,7 +1,5 @@
 """Give a rerun another memory request, time limit, uploads or definition, as if it had been submitted with them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Endpoints that filter, sort and count all jobs, and that summarize them by partition and by user."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """Route a submission to the home node that the client specifies, so that it can be retried through any node."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from node.api.framework.forward import at_node

@@ -1,7 +1,5 @@
 """Serve the timeline of the nodes. Its bars come from the home nodes, the archive and the queue leader."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Collection, Iterable

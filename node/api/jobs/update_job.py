@@ -4,8 +4,6 @@ The options marked `live` in scheduler/model/options.py can be changed, and the 
 Omitted fields keep their values.
 """
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, get_args
 

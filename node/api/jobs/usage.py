@@ -3,8 +3,6 @@
 The cluster store supplies the daily totals of the home nodes that do not respond or no longer exist.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 This node can detect most causes itself. For a dependency on a job of another home node, it queries that node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from cluster.ingress import host_name_problem

@@ -1,7 +1,5 @@
 """Endpoints that list and show workflows. A workflow is the set of one user's jobs with the same identifier."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Sequence

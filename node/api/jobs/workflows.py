@@ -1,7 +1,5 @@
 """Endpoints to submit a workflow and to rerun finished jobs. Both accept all of their jobs or none."""
 
-from __future__ import annotations
-
 import re
 import secrets
 import time

@@ -1,7 +1,5 @@
 """Endpoints for system containers. Each change is an operation."""
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import AsyncIterator
 

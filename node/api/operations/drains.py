@@ -1,7 +1,5 @@
 """The endpoints that drain several nodes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.api.framework.request import RequestContext

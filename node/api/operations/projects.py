@@ -1,7 +1,5 @@
 """Endpoints for projects, which are groups of services such as those of a Compose file. Each change is an operation."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from itertools import islice

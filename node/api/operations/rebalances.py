@@ -1,7 +1,5 @@
 """The endpoints that plan and start a rebalance, and those that its operation uses."""
 
-from __future__ import annotations
-
 import secrets
 from typing import Annotated, Any
 

@@ -1,7 +1,5 @@
 """Endpoints to list, follow and cancel operations, and the function that starts one."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any, Literal, TypeVar
 

@@ -1,7 +1,5 @@
 """Endpoints to schedule, list and restore the backups of user volumes. A backup on request is a volume transfer."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Annotated
 

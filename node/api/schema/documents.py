@@ -4,8 +4,6 @@ Numeric field names include their unit, and unknown values are null. Fields are 
 keep working.
 """
 
-from __future__ import annotations
-
 from typing import Any, NotRequired, TypedDict
 
 import msgspec

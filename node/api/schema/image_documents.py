@@ -1,7 +1,5 @@
 """The JSON documents of images and registries. They follow the conventions of `documents.py`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

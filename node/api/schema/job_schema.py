@@ -4,8 +4,6 @@ This module checks the structure: field names, types, and the array and constrai
 the value and the valid values. The scheduler checks amounts and limits when it accepts the job, and raises InvalidSpec.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable

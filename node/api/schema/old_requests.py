@@ -4,8 +4,6 @@ Those clients send a project, aliases, secret modes and similar options as label
 migration that stored specs get, so an old request and its modern equivalent produce equal specs.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

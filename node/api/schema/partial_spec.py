@@ -4,8 +4,6 @@ A top-level field is replaced as a whole. Environment variables and the fields o
 are replaced individually.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any
 

@@ -1,7 +1,5 @@
 """The documents about sleeping hosts."""
 
-from __future__ import annotations
-
 import msgspec
 
 

@@ -1,7 +1,5 @@
 """Convert scheduler and gossip views into API documents."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache

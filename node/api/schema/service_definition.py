@@ -1,7 +1,5 @@
 """Convert a stored job or version of a service into the request body that creates it. It inverts `job_spec`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Convert between cluster settings and the fields of their API documents."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any, cast
 

@@ -19,8 +19,6 @@ Combine constraints with & and |, which are evaluated from left to right unless 
 rack=b)`.
 """
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 

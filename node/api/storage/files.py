@@ -3,8 +3,6 @@
 Every request concerns the archives of one owner. Another user's archive is indistinguishable from a missing one.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Sequence
 
 import msgspec

@@ -4,8 +4,6 @@ Image data is streamed to and from the store of the node that receives the reque
 all users share. Other users can own images, within a quota (see node/images/user_names.py).
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import AsyncIterator, Collection

@@ -1,7 +1,5 @@
 """Endpoints for the allowed image registries. Operators can change them on any node. Passwords are never returned."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.api.framework.request import RequestContext

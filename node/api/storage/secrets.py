@@ -1,7 +1,5 @@
 """Endpoints for users' stored secrets. Any node serves them, and no response contains a secret's content."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 import msgspec

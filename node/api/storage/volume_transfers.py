@@ -1,7 +1,5 @@
 """Endpoints to export, import, move and copy user volumes. Any node forwards them to the volume's node."""
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING, Any, Literal
 

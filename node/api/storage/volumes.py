@@ -1,7 +1,5 @@
 """Endpoints to list and delete user volumes. Any node serves requests for all volumes."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Any
 
 import msgspec

@@ -7,8 +7,6 @@ executing node in encrypted calls. A session ID contains the name of its node, a
 can use it.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from functools import partial, update_wrapper
 from typing import Any

@@ -1,7 +1,5 @@
 """Serve the failed tasks of a job, grouped by cause."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -1,7 +1,5 @@
 """Summarize the real usage of a job's tasks. A large job is sampled, so that a request has a bounded cost."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from statistics import fmean
 

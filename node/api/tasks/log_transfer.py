@@ -4,8 +4,6 @@ Each piece of output has a bounded size. Lost output is reported per stream, wit
 because the combined offset for `both` streams can exceed 64 bits. Its low 48 bits are the stdout offset.
 """
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING, Literal
 
 import msgspec

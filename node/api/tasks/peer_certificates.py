@@ -3,8 +3,6 @@
 The Python client has no cryptographic package, and the standard library cannot create certificates.
 """
 
-from __future__ import annotations
-
 from datetime import UTC, datetime
 
 import msgspec

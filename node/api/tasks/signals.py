@@ -1,7 +1,5 @@
 """Send signals to a job's running tasks. The home node relays them to the executing nodes."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 from typing import Literal

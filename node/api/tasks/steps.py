@@ -1,7 +1,5 @@
 """List the steps that `srun` started in a job. Each executing node stores the steps next to the task's output."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -6,8 +6,6 @@ attempt. A client that specifies an attempt gets the rest of that attempt, follo
 The response reports any output that was lost.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from math import inf
 from typing import NamedTuple, cast

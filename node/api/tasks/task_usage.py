@@ -1,7 +1,5 @@
 """Serve the CPU and memory use of a job's tasks from the history of their executing nodes."""
 
-from __future__ import annotations
-
 from node.api.framework.forward import FAN_OUT_TIMEOUT_S, at_home, chosen_task
 from node.api.framework.parameters import TASK
 from node.api.framework.request import RequestContext

@@ -1,7 +1,5 @@
 """The check that a drain leaves every service an instance."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.api.framework.request import RequestContext

@@ -1,7 +1,5 @@
 """Endpoints for host names, certificates and the settings of the ingress."""
 
-from __future__ import annotations
-
 import re
 import ssl
 from ipaddress import ip_address, ip_network

@@ -4,8 +4,6 @@ Any node accepts a change, and the schedule's controller then applies it. Users 
 select another user's schedule with `owner`.
 """
 
-from __future__ import annotations
-
 import time
 
 import msgspec

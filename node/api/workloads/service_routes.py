@@ -4,8 +4,6 @@ Any node accepts these requests. It forwards them to the service's controller wh
 has the current plan. Users manage their own services. Operators select another user's service with `owner`.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
 from functools import partial

@@ -4,8 +4,6 @@ Any node serves requests for all sites. Another user's site is indistinguishable
 role `gateway` can create, view and wake the sites of every user, as reverse proxies require, but can do nothing else.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress

@@ -3,8 +3,6 @@
 In a highly available cluster, jobs survive the loss of their home node.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ A semaphore limits the number of open connections. A graceful shutdown closes id
 connections during a grace period, and then closes the rest.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator
 from contextlib import asynccontextmanager, contextmanager

@@ -7,8 +7,6 @@ h11 is not used because it accepts lone LFs, folded lines and contradictory leng
 smuggle a request past a proxy.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Awaitable, Callable
 from typing import AnyStr

@@ -4,8 +4,6 @@
 rejects IPv6 ranges.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import ssl
 import time

@@ -3,8 +3,6 @@
 This module is independent of the protocol and of the peer.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import socket

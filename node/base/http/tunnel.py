@@ -4,8 +4,6 @@ httpx cannot do this. It verifies a tunnel's certificate against the address, an
 Host header (RFC 9112, section 3.2.2). This module uses CONNECT for both schemes.
 """
 
-from __future__ import annotations
-
 import ssl
 from base64 import b64encode
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Adapt the parsers of the package `fofoca` to the exceptions of this package."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import wraps
 from typing import ParamSpec, TypeVar

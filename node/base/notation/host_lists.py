@@ -1,7 +1,5 @@
 """Parse and format host lists in Slurm's notation, such as `n[1-3,7],login`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import groupby

@@ -3,8 +3,6 @@
 Each component takes the next nodes from the job's node list.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 

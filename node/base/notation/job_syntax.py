@@ -1,7 +1,5 @@
 """Parse the dependencies, resource counts and signals of `fofoca submit`, using Slurm's notation where it exists."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from fofoca import job_syntax

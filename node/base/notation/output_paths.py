@@ -3,8 +3,6 @@
 `files` maps the options `output` and `error` to file names. An empty name is the default file in `directory`.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Parse CPU amounts, sizes and durations with the rules of `fofoca.quantities`."""
 
-from __future__ import annotations
-
 from fofoca import quantities
 from node.base.notation.client_parsers import adapted
 

@@ -1,7 +1,5 @@
 """Parse signals as users and images specify them, such as `SIGQUIT`, `quit` or `3`."""
 
-from __future__ import annotations
-
 from fofoca.job_syntax import normalize_signal
 
 

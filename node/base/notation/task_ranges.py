@@ -6,8 +6,6 @@ instead have an *element number*, which is far above all job ids and encodes the
 valid.
 """
 
-from __future__ import annotations
-
 import re
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Parse points in time with the rules of `fofoca.timestamps`. The parsers raise InvalidValue."""
 
-from __future__ import annotations
-
 from fofoca import timestamps
 from node.base.notation.client_parsers import adapted
 

@@ -1,7 +1,5 @@
 """Find the name of the local time zone, from `TZ` or else from the host's configuration."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

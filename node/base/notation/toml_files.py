@@ -1,7 +1,5 @@
 """Read hand-written text and TOML files in any encoding that editors commonly use."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import IO, Any
 

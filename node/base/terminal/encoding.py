@@ -1,7 +1,5 @@
 """Support locales other than UTF-8 by printing characters that cannot be encoded as question marks."""
 
-from __future__ import annotations
-
 import codecs
 import io
 import sys

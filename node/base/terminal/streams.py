@@ -7,8 +7,6 @@ also needs `printable`, which tables and error messages apply.
 Bytes are not filtered: a task's own output is written to `buffer` or to the file descriptor.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

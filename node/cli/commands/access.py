@@ -1,7 +1,5 @@
 """`fofoca key` and `fofoca token`: manage cluster keys and user tokens."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

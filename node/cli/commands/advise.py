@@ -1,7 +1,5 @@
 """`fofoca job advise`: recommend resource requests from measured usage."""
 
-from __future__ import annotations
-
 import sys
 from typing import Literal, TextIO
 

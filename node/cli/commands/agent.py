@@ -1,7 +1,5 @@
 """`fofoca agent`: run the agent on this host."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

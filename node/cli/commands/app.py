@@ -1,7 +1,5 @@
 """`fofoca app`: define and inspect the applications that sites can run."""
 
-from __future__ import annotations
-
 import shlex
 from typing import IO, Any
 

@@ -1,7 +1,5 @@
 """`fofoca node backup`, `restore` and `repair`: maintain an agent's ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Add a cluster's images and the files that its workloads need to the backup of its state."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import BinaryIO
 

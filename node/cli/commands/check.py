@@ -1,7 +1,5 @@
 """`fofoca node check` and `shutdown`: check this host's prerequisites, and stop its containers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace

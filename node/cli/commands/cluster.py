@@ -1,7 +1,5 @@
 """`fofoca cluster`: create a cluster on its first host, and add more hosts."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO

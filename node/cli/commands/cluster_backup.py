@@ -1,7 +1,5 @@
 """`fofoca cluster backup` and `restore`: save a whole cluster in one file, and recreate it on new hosts."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping

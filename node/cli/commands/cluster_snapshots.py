@@ -1,7 +1,5 @@
 """`fofoca cluster snapshots`: list the automatic backups of the cluster's state."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import TYPE_CHECKING
 

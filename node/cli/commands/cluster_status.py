@@ -1,7 +1,5 @@
 """`fofoca cluster show` and `fofoca cluster notify`: the cluster's problems, and where it sends them."""
 
-from __future__ import annotations
-
 import sys
 from itertools import groupby
 from typing import TYPE_CHECKING

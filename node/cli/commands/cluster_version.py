@@ -1,7 +1,5 @@
 """`fofoca cluster version`: show the cluster version, and hold or release it."""
 
-from __future__ import annotations
-
 import click
 
 from fofoca.documents import VersionStatusDocument

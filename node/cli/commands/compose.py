@@ -1,7 +1,5 @@
 """`fofoca compose`: manage the services of a Compose file as one project."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence

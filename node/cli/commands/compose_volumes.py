@@ -1,7 +1,5 @@
 """Prepares the volumes of a Compose service for `fofoca service deploy`: finds named volumes, and copies folders."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from pathlib import Path

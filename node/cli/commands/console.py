@@ -1,7 +1,5 @@
 """`fofoca console`: print a link that logs the user in to the web console."""
 
-from __future__ import annotations
-
 import socket
 import sys
 from urllib.parse import urlsplit

@@ -1,7 +1,5 @@
 """`fofoca container`: system containers. Each is a service of one instance whose root file system is in a volume."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager

@@ -2,8 +2,6 @@
 `drain`.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 from contextlib import suppress

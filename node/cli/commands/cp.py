@@ -1,7 +1,5 @@
 """`fofoca job cp`: copy files to and from running tasks as tar streams."""
 
-from __future__ import annotations
-
 import contextlib
 import io
 import os

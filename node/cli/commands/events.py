@@ -1,7 +1,5 @@
 """`fofoca events`: show or follow cluster events."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

@@ -1,7 +1,5 @@
 """`fofoca exec`: run a command inside a running task."""
 
-from __future__ import annotations
-
 import shutil
 
 import click

@@ -1,7 +1,5 @@
 """Commands for the results of finished jobs: `download`, `rerun` and `files`."""
 
-from __future__ import annotations
-
 import time
 from contextlib import nullcontext
 from pathlib import Path

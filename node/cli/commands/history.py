@@ -1,7 +1,5 @@
 """`fofoca job history`: export finished tasks as CSV or as a trace for the simulator."""
 
-from __future__ import annotations
-
 import heapq
 import sys
 import time

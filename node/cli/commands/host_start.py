@@ -1,7 +1,5 @@
 """The steps that `fofoca cluster create`, `join` and `restore` share: check, configure and start this host."""
 
-from __future__ import annotations
-
 import time
 from contextlib import suppress
 from pathlib import Path

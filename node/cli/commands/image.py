@@ -1,7 +1,5 @@
 """`fofoca image`: import, pull, build, list and remove images."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import sys

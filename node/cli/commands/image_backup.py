@@ -1,7 +1,5 @@
 """`fofoca image restore`: import the directory of images that belongs to a backup of release 0.10 or older."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

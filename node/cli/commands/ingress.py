@@ -1,7 +1,5 @@
 """`fofoca ingress`: host names, certificates, and the nodes that serve them."""
 
-from __future__ import annotations
-
 import os
 import time
 from typing import IO, TYPE_CHECKING

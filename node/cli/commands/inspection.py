@@ -1,7 +1,5 @@
 """The `show` verb of objects whose list already has all their fields."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Mapping
 from typing import TypeVar, cast

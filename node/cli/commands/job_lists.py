@@ -1,7 +1,5 @@
 """`fofoca job ls` and `fofoca job workflows`: list, search and count jobs."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Any

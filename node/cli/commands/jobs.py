@@ -1,7 +1,5 @@
 """`fofoca job`, `explain` and `cancel`: show, explain and cancel jobs."""
 
-from __future__ import annotations
-
 import shlex
 import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`fofoca lab`: run a complete test cluster on this machine."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -1,7 +1,5 @@
 """`fofoca login`, `logout` and `whoami`: store named clusters, and show which one is selected."""
 
-from __future__ import annotations
-
 import sys
 
 import click

@@ -1,7 +1,5 @@
 """`fofoca logs`: print the output of a job, service or site."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """`fofoca node ls` and `fofoca node members`: show the cluster's nodes."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Callable, Collection

@@ -1,7 +1,5 @@
 """`fofoca operation`: list, follow and cancel the changes that the cluster performs in several steps."""
 
-from __future__ import annotations
-
 import click
 import msgspec
 

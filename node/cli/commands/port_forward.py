@@ -1,7 +1,5 @@
 """`fofoca port-forward`: connect local ports to the ports of a task, with one exec session for each connection."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

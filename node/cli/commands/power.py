@@ -1,7 +1,5 @@
 """`fofoca node sleep`, `wake`, `reboot` and `power`: switch hosts off and on, and show their power state."""
 
-from __future__ import annotations
-
 import sys
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """`fofoca cluster enable-ha` and `recover`, and the summary of a cluster's fault tolerance."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sized
 from contextlib import suppress

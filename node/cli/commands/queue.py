@@ -1,7 +1,5 @@
 """`fofoca job queue`, `top` and `usage`: show pending jobs, live cluster state and usage accounting."""
 
-from __future__ import annotations
-
 import csv
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """`fofoca cluster rebalance`: move service instances to repair the placement."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import redirect_stdout
 

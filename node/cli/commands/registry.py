@@ -1,7 +1,5 @@
 """`fofoca registry`: manages the registries that images may be pulled from."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 from typing import Any

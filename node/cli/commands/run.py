@@ -1,7 +1,5 @@
 """`fofoca run`: run a job in the foreground, stream its output and return its exit code."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """`fofoca schedule`: manage cron jobs, which `fofoca submit --every` creates."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from typing import Any, Literal

@@ -1,7 +1,5 @@
 """`fofoca schedule create`. It is separate from the other verbs, which need not load the options of a job."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

@@ -1,7 +1,5 @@
 """`fofoca secret`: manages the secrets that are stored in the cluster."""
 
-from __future__ import annotations
-
 import base64
 import time
 from typing import BinaryIO

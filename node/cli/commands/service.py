@@ -1,7 +1,5 @@
 """`fofoca service`: deploy, scale and update services without downtime."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """`fofoca service history`, `diff` and `export`: read the stored versions of a service."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from difflib import unified_diff

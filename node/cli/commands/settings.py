@@ -1,7 +1,5 @@
 """`fofoca settings` and `fofoca node reserve`: manage cluster-wide settings."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

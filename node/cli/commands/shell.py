@@ -1,7 +1,5 @@
 """`fofoca version` and `fofoca completion`."""
 
-from __future__ import annotations
-
 import click
 
 

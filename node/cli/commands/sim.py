@@ -1,7 +1,5 @@
 """`fofoca sim`: run the agents' state machines in virtual time."""
 
-from __future__ import annotations
-
 import click
 
 from node.cli.command_tree import Sectioned

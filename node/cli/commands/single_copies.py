@@ -1,7 +1,5 @@
 """The part of `fofoca cluster` that lists the data which the loss of one host would destroy."""
 
-from __future__ import annotations
-
 from typing import TYPE_CHECKING
 
 from fofoca.documents import ClusterDocument, SingleCopyDocument

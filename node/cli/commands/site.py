@@ -1,7 +1,5 @@
 """`fofoca site`: manage the sites behind the gateway."""
 
-from __future__ import annotations
-
 import time
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`fofoca slurm`: install Slurm-compatible commands, and import a Slurm site's configuration."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

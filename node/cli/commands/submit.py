@@ -1,7 +1,5 @@
 """`fofoca submit`: submit a job and print its ID."""
 
-from __future__ import annotations
-
 import os
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`fofoca job update`: change the limits and health checks of an active job or its tasks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import click

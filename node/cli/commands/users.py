@@ -1,7 +1,5 @@
 """`fofoca user`: show users and their hourly usage, and suspend and resume them."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import Literal

@@ -1,7 +1,5 @@
 """`fofoca volume`: manage user volumes, which are created when a job first mounts them."""
 
-from __future__ import annotations
-
 import io
 import os
 import sys

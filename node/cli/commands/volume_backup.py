@@ -1,7 +1,5 @@
 """`fofoca volume backup` and `fofoca volume restore`."""
 
-from __future__ import annotations
-
 import os
 import shlex
 import time

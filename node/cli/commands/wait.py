@@ -1,7 +1,5 @@
 """`fofoca job wait`: wait for jobs to finish."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """Read the `build` field of a Docker Compose service."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -4,8 +4,6 @@ Scalars stay strings, so YAML never turns a port mapping into a base-60 number o
 other files are rewritten to be relative to the first file.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

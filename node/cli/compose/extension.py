@@ -1,7 +1,5 @@
 """Read the `x-fofoca` settings of a Compose file and of its services."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, interpolate, list_of, parse_bool, table_of

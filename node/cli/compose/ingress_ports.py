@@ -1,7 +1,5 @@
 """Replace published ports with ingress rules, for `fofoca compose up --ingress [PORT=]HOST[/PATH]`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping, Sequence
 

@@ -1,7 +1,5 @@
 """Checks the nested keys of a Compose file, so that each one is honoured, reported as left out, or refused."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping
 from typing import Any, NamedTuple
 

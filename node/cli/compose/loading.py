@@ -1,7 +1,5 @@
 """Load a Compose project's files and variables, and find its enabled services, their names and their dependencies."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections import ChainMap

@@ -1,7 +1,5 @@
 """Translate the mounts of a Docker Compose service: volumes, tmpfs, configs and secrets."""
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

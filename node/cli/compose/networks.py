@@ -1,7 +1,5 @@
 """Translate the networks of a Docker Compose service into segments (see scheduler/services/segments.py)."""
 
-from __future__ import annotations
-
 from node.cli.compose.mounts import declaration, is_external, resource_name
 from node.cli.compose.values import ComposeFieldError, ComposeFile, Table, parse_bool
 from node.cli.options.project import VARIABLE

@@ -3,8 +3,6 @@
 Services are not translated, so commands such as `down` work even if a secret's file no longer exists.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ An unsupported field is ignored with a warning if the service works without it. 
 service's behaviour, the field is rejected with an error.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import sys

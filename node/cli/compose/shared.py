@@ -1,7 +1,5 @@
 """Interpolates and validates the fields of a Compose service that also concern the other services of its file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any
 

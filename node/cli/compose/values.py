@@ -1,7 +1,5 @@
 """Shared types, value parsers and variable interpolation for Docker Compose fields."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Callable, Mapping

@@ -1,7 +1,5 @@
 """Parses the YAML of one Compose file, within limits on depth and on the expansion of aliases."""
 
-from __future__ import annotations
-
 from functools import lru_cache
 from typing import Any, NamedTuple
 

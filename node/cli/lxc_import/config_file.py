@@ -1,7 +1,5 @@
 """Read an LXC or Proxmox configuration and its includes. The keys of LXC 1 and 2 get their current names."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from pathlib import Path

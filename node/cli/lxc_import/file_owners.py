@@ -1,7 +1,5 @@
 """Convert the owners of an unprivileged container's files into the IDs that the container sees."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The whole root file system goes into the container's volume, over an empty image
 their owner, and backups, moves and deletions include all of them.
 """
 
-from __future__ import annotations
-
 import os
 import shlex
 import sys

@@ -1,7 +1,5 @@
 """A line of a container's configuration."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import NamedTuple
 

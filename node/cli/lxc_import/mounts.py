@@ -3,8 +3,6 @@
 A container can run on any node, so it cannot mount this host's directories. Their files are copied into volumes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Collection, Iterable

@@ -3,8 +3,6 @@
 A setting without such a key gets the prefix `proxmox.`. Each line keeps its text, so that warnings quote the original.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each line is translated, describes what every container has anyway, or gets a warning.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

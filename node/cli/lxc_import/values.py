@@ -1,7 +1,5 @@
 """Parse the numbers in an LXC configuration as the kernel does."""
 
-from __future__ import annotations
-
 import re
 from fractions import Fraction
 

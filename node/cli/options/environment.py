@@ -5,8 +5,6 @@ replace the `=`. Quoted values can span lines, and double-quoted values support 
 without a value takes its value from the submitter's environment.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

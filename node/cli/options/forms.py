@@ -4,8 +4,6 @@ A reader receives the value from click and the option name, which it uses in err
 an option sets several fields, its reader returns a dictionary keyed by the last component of each field path.
 """
 
-from __future__ import annotations
-
 import os
 import posixpath
 import re

@@ -3,8 +3,6 @@
 The options come from the table in scheduler/model/options.py. `job_body.py` converts their values into a request.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable, Iterable, Iterator

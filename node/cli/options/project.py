@@ -1,7 +1,5 @@
 """Determine the project of a deployment: from the command line, or else by Docker Compose's naming rules."""
 
-from __future__ import annotations
-
 import os
 import re
 import zlib

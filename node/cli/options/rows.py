@@ -1,7 +1,5 @@
 """Read the files of --each-line and --each-row. Every value stays the text that the file has."""
 
-from __future__ import annotations
-
 import csv
 import io
 import re

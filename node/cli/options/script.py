@@ -1,7 +1,5 @@
 """Build a job from the #SBATCH directives of a batch script that is passed to `fofoca submit`."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping

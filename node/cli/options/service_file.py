@@ -11,8 +11,6 @@ Compose files are translated by `node.cli.compose`. A TOML file uses the option 
     command = ["httpd", "-f", "-p", "8080"]
 """
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Sequence
 from typing import Any, NamedTuple

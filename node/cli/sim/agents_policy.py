@@ -1,7 +1,5 @@
 """`fofoca sim run TRACE --policy fofoca`: replay a trace with the agents' queue and a cluster's nodes and settings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any

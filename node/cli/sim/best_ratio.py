@@ -1,7 +1,5 @@
 """`fofoca sim overcommit`: recommend an overcommit ratio from a history of batch jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 Only the recorded cluster may be validated, and only the future receives the changes.
 """
 
-from __future__ import annotations
-
 import functools
 import re
 from collections import Counter

@@ -1,7 +1,5 @@
 """`fofoca sim compare`: replay a history before and after a change, and show who gains and who loses."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

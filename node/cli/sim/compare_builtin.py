@@ -3,8 +3,6 @@
 In Slurm, a waiting job blocks only the nodes of its partition. With `fcfs`, it blocks the whole cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 

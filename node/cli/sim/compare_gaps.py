@@ -1,7 +1,5 @@
 """Name the differences between the sides of `fofoca sim compare`, and those that it cannot simulate."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 
 from node.cli.sim.agents_policy import undefined_names

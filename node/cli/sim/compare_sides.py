@@ -1,7 +1,5 @@
 """Read the two sides of `fofoca sim compare`."""
 
-from __future__ import annotations
-
 import copy
 import re
 from collections.abc import Sequence

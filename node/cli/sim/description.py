@@ -1,7 +1,5 @@
 """The description of a cluster that all `sim` commands share. `loader.py` reads it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any, NamedTuple
 

@@ -1,7 +1,5 @@
 """Options and diagnostics for the commands that read traces: assumptions, bad lines and skipped rows."""
 
-from __future__ import annotations
-
 import sys
 import zlib
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Read the description of a cluster from a cluster file, a snapshot, slurm.conf or the live cluster."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from pathlib import Path

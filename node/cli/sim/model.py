@@ -1,7 +1,5 @@
 """`fofoca sim model`: generate synthetic traces for the other `sim` commands."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import Any
 

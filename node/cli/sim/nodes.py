@@ -1,7 +1,5 @@
 """`fofoca sim run --nodes --pods`: place tasks on a list of nodes, once for each policy and seed."""
 
-from __future__ import annotations
-
 import itertools
 from collections.abc import Callable, Sequence
 from operator import attrgetter

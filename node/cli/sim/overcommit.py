@@ -4,8 +4,6 @@ Tasks arrive and leave at the times in a trace. If there is only a directory of 
 as full of such machines as they permit.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Callable, Sequence

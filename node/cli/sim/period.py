@@ -1,7 +1,5 @@
 """The options --since and --until, which select a period of a job history."""
 
-from __future__ import annotations
-
 from math import inf
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """`fofoca sim plan`: find the cheapest nodes to add to an existing cluster."""
 
-from __future__ import annotations
-
 import sys
 import textwrap
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Progress display, Ctrl-C handling and output files for long simulations."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

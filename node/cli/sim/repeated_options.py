@@ -1,7 +1,5 @@
 """Refuse the repetition of an option that takes one value, of which click would keep only the last."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 import click

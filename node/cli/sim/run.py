@@ -4,8 +4,6 @@ This module handles options, progress, interruption and output files. The simula
 imported only when the command runs.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Sequence

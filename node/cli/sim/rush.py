@@ -1,7 +1,5 @@
 """`fofoca sim rush`: replay a morning rush of sites, and find the number of hosts that it needs."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING, Any
 

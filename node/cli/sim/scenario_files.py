@@ -1,7 +1,5 @@
 """Read an existing cluster and its job history as a scenario, from files or from the live cluster."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Apply the option --set to the description of a cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`fofoca sim site`: import a Slurm site's nodes and rules, and replay its history with the agents' queue."""
 
-from __future__ import annotations
-
 import json
 import sys
 from collections.abc import Sequence

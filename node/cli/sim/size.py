@@ -1,7 +1,5 @@
 """`fofoca sim size`: find the fewest nodes, or the cheapest mix of nodes, that meet the targets."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache

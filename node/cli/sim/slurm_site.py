@@ -1,7 +1,5 @@
 """Convert a Slurm site to the nodes and settings of a simulation, with the code of `fofoca slurm import`."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """`fofoca sim snapshot`: write the live cluster with its jobs, or only its nodes, to a file for the simulator."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

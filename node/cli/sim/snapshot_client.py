@@ -1,7 +1,5 @@
 """Fetch a snapshot of the live cluster for the simulator, page by page from each node."""
 
-from __future__ import annotations
-
 import sys
 import time
 from typing import TYPE_CHECKING

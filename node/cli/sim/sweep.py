@@ -1,7 +1,5 @@
 """`fofoca sim sweep`: run a grid of replays in parallel, with a result file that allows resuming."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from functools import partial

@@ -1,7 +1,5 @@
 """`fofoca sim what-if`: simulate a snapshot of the live cluster with and without changes, and compare the results."""
 
-from __future__ import annotations
-
 import dataclasses
 import sys
 from collections.abc import Sequence

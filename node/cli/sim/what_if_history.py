@@ -1,7 +1,5 @@
 """`fofoca sim what-if --history`: show the effect of the changes on past jobs."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any, NamedTuple

@@ -1,7 +1,5 @@
 """`fofoca sim gossip` and `fofoca sim world`: deterministic simulations of the agents' real state machines."""
 
-from __future__ import annotations
-
 import sys
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Compare the privileges of processes and their views of the host. command_context.c does this for the launcher."""
 
-from __future__ import annotations
-
 import os
 import re
 

@@ -4,8 +4,6 @@ Each worker reports the modules and regular expressions that it had to load. The
 imports, and stays as small as the user's commands allow, which makes forks cheaper.
 """
 
-from __future__ import annotations
-
 import gc
 import marshal
 import os

@@ -1,7 +1,5 @@
 """The command server's main loop. The server never receives a caller's descriptors, so it cannot keep them open."""
 
-from __future__ import annotations
-
 import gc
 import os
 import select

@@ -1,7 +1,5 @@
 """Start a command server that inherits this command's context and limits, but none of its open files."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

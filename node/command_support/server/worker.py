@@ -1,7 +1,5 @@
 """Run one command in a fork of the server, with the state of its launcher."""
 
-from __future__ import annotations
-
 import _signal  # type: ignore[import-not-found]  # `signal` converts each number of a mask to an enum, which is slow.
 import atexit
 import fcntl

@@ -1,7 +1,5 @@
 """Combine a job's spec with what this node grants to it. Single containers and ranges share this step."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from node.containers.allocations.container_spec import (

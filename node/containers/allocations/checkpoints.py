@@ -4,8 +4,6 @@ Artifacts are complete if none is open for writing, none has changed for `quiet_
 left. Logs only grow, so they are stored as they are. `scheduler/home/checkpoints.py` decides which checkpoints count.
 """
 
-from __future__ import annotations
-
 import math
 import stat
 import time

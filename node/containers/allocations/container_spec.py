@@ -3,8 +3,6 @@
 These pure functions form the boundary between the scheduler's types and the runtime's.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from dataclasses import replace
 from typing import Any

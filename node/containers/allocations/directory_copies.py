@@ -3,8 +3,6 @@
 All functions block. None of them follows a link, because the agent has more rights than the task.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -4,8 +4,6 @@ If it was the node's fault, the attempt does not count against the job's retries
 node again later. All other failures are attributed to the job.
 """
 
-from __future__ import annotations
-
 import errno
 
 from node.base.errors import Busy, DiskFull, NodeError, PeerError, VolumeUnavailable

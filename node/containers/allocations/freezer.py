@@ -7,8 +7,6 @@ This module executes the FreezeContainer and ThawContainer actions of `scheduler
 outcome that the kernel reports. Operations on the same container are serialized.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Mapping
 from math import inf
 

@@ -1,7 +1,5 @@
 """Fetch the images of containers, and protect them from garbage collection until the containers are removed."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager, nullcontext, suppress
 

@@ -3,8 +3,6 @@
 The programs run on the host with the agent's privileges, so they never receive a job's own environment variables.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import trio

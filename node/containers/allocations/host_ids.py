@@ -1,7 +1,5 @@
 """Choose the ids that a container's processes have in the container and on the host."""
 
-from __future__ import annotations
-
 from node.containers.allocations.services import RunnerServices
 from node.host.user_ranges import HOST_SUFFIX, RangeTaken
 from node.images.stack import ImageStack

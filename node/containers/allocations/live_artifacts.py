@@ -4,8 +4,6 @@ The task can replace any directory with a link at any time, and the agent has mo
 and all content therefore comes from a descriptor that was opened without following links.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import re

@@ -1,7 +1,5 @@
 """Remove exited containers in the background, after storing their output."""
 
-from __future__ import annotations
-
 import trio
 
 from node.base import logs

@@ -8,8 +8,6 @@ Each container has one trio task from its start to its exit, and another for its
 including a bug in Fofoca, may affect the others. Otherwise a job that crashes one node would crash every node in turn.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """The node components that the allocation runner uses to create containers."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -4,8 +4,6 @@ They follow "output environment variables" in sbatch(1). Those that depend on ho
 its `sizing` and its allocation. Without a `sizing`, they are inferred by dividing the cores among the tasks.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from msgspec.structs import replace

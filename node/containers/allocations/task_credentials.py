@@ -4,8 +4,6 @@ The token is random and exists only in this node's memory and in the container's
 no other node, and needs no revocation: it ends with the attempt.
 """
 
-from __future__ import annotations
-
 import hashlib
 import secrets
 from dataclasses import replace

@@ -8,8 +8,6 @@ enforces the limit, and mounts it at the same path.
 Large uploads are not copied into the directory. They are shared layers below it (see `layered_directory.py`).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -1,7 +1,5 @@
 """Execute the scheduler's changes of write leases."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 

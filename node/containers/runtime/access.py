@@ -1,7 +1,5 @@
 """Find, enter and freeze the processes of containers. The defaults describe a runtime without isolation."""
 
-from __future__ import annotations
-
 import sys
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Build and install command.c, the launcher that hands repeated commands to the command server."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import sys

@@ -4,8 +4,6 @@ A host may have any compiler, so each program has a list of flag sets, from the 
 first set that produces a working program is used. Warnings are errors only in `programs.py --check`.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import platform

@@ -1,7 +1,5 @@
 """Send directives to a container's supervisor."""
 
-from __future__ import annotations
-
 import math
 import signal
 from contextlib import suppress

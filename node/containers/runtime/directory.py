@@ -27,8 +27,6 @@ name with a leading dot, possibly overwriting an old file, and then renames it. 
 loss also kills the container, and its home node then starts a new attempt.
 """
 
-from __future__ import annotations
-
 import errno
 import fcntl
 import os

@@ -9,8 +9,6 @@ whose existence is a signal get a leading dot in a spare, which is where the nex
 `supervise.c`).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from contextlib import suppress

@@ -5,8 +5,6 @@
 The command gets the environment of the task's supervisor, which is that of the task. It is killed when the task ends.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The errors that container runtimes raise."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 FEATURE_DESCRIPTIONS = {

@@ -1,7 +1,5 @@
 """Choose a container runtime that works on this host and open it, or explain to the operator why it cannot be used."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence

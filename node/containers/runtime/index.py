@@ -1,7 +1,5 @@
 """Find the directories of a runtime's containers."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.containers.runtime.directory import ContainerDirectory

@@ -1,7 +1,5 @@
 """Move a helper script into a container's namespaces. This module uses only the standard library."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 import sys

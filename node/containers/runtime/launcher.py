@@ -1,7 +1,5 @@
 """Build launch.c, the program that starts a command as a host user, and encode its input."""
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A container's additional limits, such as devices and rlimits, and helpers to apply them to running processes."""
 
-from __future__ import annotations
-
 import os
 import resource
 from collections.abc import Iterable

@@ -7,8 +7,6 @@ The supervisor writes one time mark per second, or one per 128 bytes. It writes 
 first second. Output without marks gets the modification time of its file.
 """
 
-from __future__ import annotations
-
 import os
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence

@@ -5,8 +5,6 @@ line of /etc/hosts could therefore become root. Only the fields listed here may 
 field selects the sandbox until someone has reviewed it.
 """
 
-from __future__ import annotations
-
 from dataclasses import fields, replace
 
 from node.containers.runtime.spec import ContainerSpec, FileMounts, Privileges

@@ -12,8 +12,6 @@ A reader that continues where it stopped therefore either gets the next byte, or
 it missed.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import time

@@ -1,7 +1,5 @@
 """Measure the resource usage of containers."""
 
-from __future__ import annotations
-
 import os
 from abc import ABC, abstractmethod
 from collections import Counter

@@ -1,7 +1,5 @@
 """Read the logs and job steps that containers have written."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.containers.runtime import logs

@@ -7,8 +7,6 @@ A spec that needs other features is rejected with UnsupportedError. A caller tha
 those features with `without_unsupported`.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import sys

@@ -6,8 +6,6 @@
 The two are separate so that a newer compiler's new warning cannot make an installation fail.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

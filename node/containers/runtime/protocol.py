@@ -3,8 +3,6 @@
 A runtime identifies a container only by the name that the caller gave it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Literal, Protocol

@@ -17,8 +17,6 @@
 Nothing is synced. After a power loss, only the tasks whose exit is in the journal are known to have run.
 """
 
-from __future__ import annotations
-
 import enum
 import os
 import re

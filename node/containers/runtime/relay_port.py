@@ -6,8 +6,6 @@ The optional arguments select a container, as in `join_namespaces.py`. The scrip
 needs no programs. It connects as the task's user, because a task can share the host's network.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import socket

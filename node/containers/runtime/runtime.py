@@ -10,8 +10,6 @@ its first instruction until it exits. A held lock means that the container is ru
 exited or never started.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from abc import ABC, abstractmethod

@@ -13,8 +13,6 @@ Data is addressed by offset, so a retransmitted chunk is applied only once. A re
 before its offset. When a buffer is full, the command blocks until the reader catches up.
 """
 
-from __future__ import annotations
-
 import _signal as signal  # type: ignore[import-not-found]  # `signal` and `socket` are slow to import
 import fcntl
 import os

@@ -5,8 +5,6 @@ time to save its work. The agent has already stopped at this point, and the task
 them.
 """
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Iterable
 from pathlib import Path

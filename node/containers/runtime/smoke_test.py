@@ -4,8 +4,6 @@ Only a real start reveals the restrictions of a host that is itself a container.
 and removes them afterwards, so it can run next to an agent. The container has no network.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import tempfile

@@ -3,8 +3,6 @@
 A node resolves these values from the job's request and the operator's configuration.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace

@@ -1,7 +1,5 @@
 """Determine whether a container's setup failed because of the job, or because the node lacks memory or disk space."""
 
-from __future__ import annotations
-
 import errno
 
 from node.containers.runtime.errors import StartError

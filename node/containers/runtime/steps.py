@@ -4,8 +4,6 @@ The job's user can write to that list. Its content is therefore trusted only for
 in size.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import struct

@@ -4,8 +4,6 @@ A supervisor is not always a child of this process. After an agent restart, it c
 the functions here handle both cases. A supervisor uses about 100 KiB of memory and takes about a millisecond to start.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Verify and change the limits of running containers."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 from dataclasses import replace
 

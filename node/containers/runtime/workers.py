@@ -1,7 +1,5 @@
 """The interface through which a runtime provides an execution environment to the workers of ranges."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path

@@ -7,8 +7,6 @@ for the end of its input. The script prints one byte for each BLOCK_BYTES that i
 not send a request that blocks while the task does not read.
 """
 
-from __future__ import annotations
-
 import os
 import select
 import signal

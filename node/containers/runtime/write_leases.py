@@ -4,8 +4,6 @@ Each home node has one file. Its first line is the expiry in ms of CLOCK_BOOTTIM
 second line has the boot's ID, and the third the `HeldLease` as JSON. A missing file means an expired lease.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

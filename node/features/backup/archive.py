@@ -17,8 +17,6 @@ messages after the empty one, where release 0.10 stops reading, and they end wit
 An automatic snapshot has no passphrase. Its X25519 key is derived from the cluster key, and its salt names that key.
 """
 
-from __future__ import annotations
-
 import hashlib
 import hmac
 import itertools

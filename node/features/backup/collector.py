@@ -4,8 +4,6 @@ The ledgers in etcd are read at a single revision, whether or not their home nod
 a snapshot that its home node sends in pieces.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import AsyncGenerator, Callable, Collection, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Create the file of a cluster backup on an agent, for a client or for an automatic snapshot."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """Stream a cluster backup together with the job archive, one segment at a time."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 import trio

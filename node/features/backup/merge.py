@@ -7,8 +7,6 @@ and there can be fewer of them.
 A ledger can have only a few timelines. The jobs of a larger cluster are divided into parts, one for each new node.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from typing import Any

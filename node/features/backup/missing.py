@@ -1,7 +1,5 @@
 """Find the workloads in a backup that need data which the backup does not contain. This module is pure."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Sequence
 from typing import NamedTuple
 

@@ -4,8 +4,6 @@ The result is an ordinary SQLite ledger, even if the backup came from etcd. It m
 the new cluster becomes highly available.
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Collection

@@ -4,8 +4,6 @@
 directory has ever held, one per line. The directory is therefore enough for a restore, also after a key rotation.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Take, copy and delete the automatic snapshots of the cluster's state. `cluster/snapshots.py` makes the decisions."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence

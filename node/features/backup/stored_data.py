@@ -3,8 +3,6 @@
 The agent must be stopped, and all calls block. Content is streamed, and verified against its digest.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator, Collection, Iterable, Iterator, Mapping, Sequence

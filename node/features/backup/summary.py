@@ -1,7 +1,5 @@
 """Prepare a cluster backup for its client, so that a client of any release can verify it and report its contents."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

@@ -1,7 +1,5 @@
 """Read the outcome of certificate requests from Caddy's log, which is its only report of them."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterable, Sequence
 
 import msgspec

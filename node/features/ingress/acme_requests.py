@@ -4,8 +4,6 @@ A short-lived Caddy makes the requests, and shares its storage with the one that
 failed request at each reload, and could be stopped from retrying only by another reload.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ Upstreams are the permanent addresses of services, which the kernel translates t
 therefore does not change when instances do, and a rolling update does not reload Caddy.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Any, NamedTuple
 

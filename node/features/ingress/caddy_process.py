@@ -1,7 +1,5 @@
 """The Caddy process of one node. It outlives the agent, and the next agent adopts it. Plain methods block."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

@@ -1,7 +1,5 @@
 """Let a node's containers connect to the ingress, and its Caddy to the containers."""
 
-from __future__ import annotations
-
 import trio
 
 from node.base import logs

@@ -4,8 +4,6 @@ One ingress node, the issuer, obtains and renews certificates, and copies them t
 nodes load them from there, and forward ACME challenges to the issuer. A new issuer starts from the stored files.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 
 import msgspec

@@ -1,7 +1,5 @@
 """The cluster's record of the ingress: its settings, the owners of host names, and certificates."""
 
-from __future__ import annotations
-
 import hashlib
 import re
 import time

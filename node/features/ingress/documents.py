@@ -1,7 +1,5 @@
 """The state of the ingress, for its endpoints and the list of problems."""
 
-from __future__ import annotations
-
 import time
 from typing import Literal
 

@@ -4,8 +4,6 @@ An authority announces a revocation in this way. Caddy supports it only from 2.8
 running Caddy manages itself, which `acme_requests.py` avoids.
 """
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Mapping

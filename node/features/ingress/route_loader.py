@@ -1,7 +1,5 @@
 """Serve all routes that Caddy accepts. Caddy itself rejects a whole configuration for one bad route."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """This node's current list of problems."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """The webhook and the mail addresses to which the cluster sends its problems, and the records of their messages."""
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Awaitable, Callable, Sequence

@@ -7,8 +7,6 @@ scheduler/placement/requirements.py).
 The sources are the kernel's Documentation/admin-guide/cgroup-v1 and cgroup-v2.rst.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable, Iterator, Mapping
 

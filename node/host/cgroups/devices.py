@@ -5,8 +5,6 @@ container on the node may be granted, and each container's group allows a subset
 and uses only the list of rules from this module.
 """
 
-from __future__ import annotations
-
 import ctypes
 import os
 import struct

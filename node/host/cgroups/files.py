@@ -1,7 +1,5 @@
 """Read and write cgroup control files, and remove groups."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -10,8 +10,6 @@ then creates the container's own group below the payload, where it inherits the 
 Weights are relative to sibling groups, so they are set on `<root>/<name>`, whose siblings are the other containers.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Detect the host's cgroup hierarchies and the base directory for Fofoca's groups in each."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

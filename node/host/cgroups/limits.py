@@ -1,7 +1,5 @@
 """A container's cgroup limits, fully resolved to the numbers and names that the kernel uses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

@@ -7,8 +7,6 @@ killed. The kernel enforces both limits without the agent.
 v1 and v2 use different file names. Methods raise OSError if the container no longer exists.
 """
 
-from __future__ import annotations
-
 import ctypes
 import re
 import struct

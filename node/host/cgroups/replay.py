@@ -1,7 +1,5 @@
 """Describe how a container's cgroups were created, so that another program can create more groups like them."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from node.host.cgroups.files import read

@@ -5,8 +5,6 @@ kernel reclaims before it kills a process. Files in tmpfs and shared memory ther
 not. `supervise_memory.c` applies the same definition to a task's peak.
 """
 
-from __future__ import annotations
-
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Write cgroup values that affect several groups, in the order that the kernel requires."""
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from itertools import islice

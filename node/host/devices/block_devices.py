@@ -4,8 +4,6 @@ The result is always a whole disk, because partitions have no limits of their ow
 (tmpfs, overlay or a network file system) has no disk. This module only reads /sys/dev/block.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

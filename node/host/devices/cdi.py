@@ -4,8 +4,6 @@ Hooks are programs that would run as root on the host, so they are never run. NV
 emulated with bind mounts. Every edit that has no equivalent is reported in the log.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -5,8 +5,6 @@ nodes as possible. Among the nodes with enough free cores, the one with the fewe
 whole nodes free for large requests.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection, Mapping, Sequence
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Read which CPUs share a physical core or a NUMA node, and which NUMA node a device is attached to."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Sequence
 from pathlib import Path

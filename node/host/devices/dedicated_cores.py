@@ -5,8 +5,6 @@ its host has, scripts share the least used ones. Assignments are not stored, bec
 CPUs for the next agent. Short array tasks therefore never wait for a disk write.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
 from typing import NamedTuple

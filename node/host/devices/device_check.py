@@ -1,7 +1,5 @@
 """Report the devices that the node does not offer because they lack files, are listed twice or are not listed."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Classify a device's files by their names. Two names or specs describe the same device if their files match."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 This module parses the device syntax of `resources.extra`.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 import re

@@ -4,8 +4,6 @@ Assignments are stored in a file, so that a restarted agent never assigns a devi
 UUID and its files, because CDI names are positions that change whenever a GPU is added or removed.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 from contextlib import suppress

@@ -3,8 +3,6 @@
 This module reads only /proc and /sys. It opens no device and runs no vendor's program.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterable, Sequence

@@ -5,8 +5,6 @@ only the character drivers that are loaded when the job starts, so a GPU that ap
 permissions of the device files apply in addition, as they do in a login session.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 import time

@@ -1,7 +1,5 @@
 """Find the device files that all jobs of local accounts share, such as those of InfiniBand."""
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Access files as another user, for file servers that give root no privileges (NFS with root_squash)."""
 
-from __future__ import annotations
-
 import ctypes
 import os
 from collections.abc import Callable, Iterator

@@ -3,8 +3,6 @@
 This module uses qgroups on btrfs and project quotas on ext4 and XFS. The host's operator must have enabled them.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import fcntl

@@ -8,8 +8,6 @@ processes that use the mount wait. The exception is a directory that the runtime
 statfs(2) on it. Such a directory is checked first (see remote_mounts.py).
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

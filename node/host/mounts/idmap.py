@@ -6,8 +6,6 @@ mounts live in the agent's mount namespace, and `ensure` recreates a missing one
 namespace, so only the mounts of starting containers and of the most recent ranges are kept.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -5,8 +5,6 @@ features. overlayfs supports idmapped layers since Linux 5.19. btrfs can be idma
 NFS not at all (see mount_setattr(2)).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -4,8 +4,6 @@ A layered directory has three subdirectories. `UPPER` receives all writes, `MERG
 belongs to the kernel. `UPPER` stays visible beside the mount, so that `du` and size limits count only the writes.
 """
 
-from __future__ import annotations
-
 import os
 import tempfile
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Detect directories that are stored in memory, so that a reboot erases them."""
 
-from __future__ import annotations
-
 import os
 import re
 from pathlib import Path

@@ -5,8 +5,6 @@ Python has no bindings and only recent versions of util-linux support them. They
 flags are the same on every architecture.
 """
 
-from __future__ import annotations
-
 import ctypes
 import errno
 import os

@@ -5,8 +5,6 @@ resolve the image's symlinks against the host's file system. Directories created
 image directory that they cover.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterable, Sequence

@@ -4,8 +4,6 @@ File owners are preserved, so a program that runs as the image's user finds the 
 there. This module also creates the mount points for other mounts inside such a volume.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

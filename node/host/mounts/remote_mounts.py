@@ -4,8 +4,6 @@ A system call on such a mount can block forever, and on FUSE not even SIGKILL en
 another process. A thread would prevent the agent from exiting.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -4,8 +4,6 @@ The files are on a ramfs below the agent's directory, because tmpfs can be swapp
 directory, which only that container can read. The size limits of a job specification bound the memory use.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ The job runs as nobody, in the sandbox. An idmapped mount makes it the owner of 
 The other files of the machine stay read-only. A seccomp filter prevents set-user-ID files, which root would own.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import stat

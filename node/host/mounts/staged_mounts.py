@@ -9,8 +9,6 @@ Scratch space is an ext4 file system in a loop file. Its size is therefore a har
 without quotas. The file is sparse, so only the used part takes disk space.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -5,8 +5,6 @@ rename can escape a root: paths are opened with openat2(2) and RESOLVE_BENEATH, 
 used afterwards.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -5,8 +5,6 @@ consequence and a fix. The checks change nothing. Kernel settings are checked se
 node/host/preflight/sysctls.py.
 """
 
-from __future__ import annotations
-
 import enum
 import sys
 from collections.abc import Iterable, Iterator

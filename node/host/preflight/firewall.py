@@ -4,8 +4,6 @@ Any nftables table can drop a packet, and iptables rules are nftables tables too
 whose rules the kernel applies in addition.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from ipaddress import ip_network

@@ -3,8 +3,6 @@
 Tests pass a different root directory to simulate a host.
 """
 
-from __future__ import annotations
-
 import os
 import platform
 import re

@@ -3,8 +3,6 @@
 The sources are LXC's doc/api-extensions.md and the release notes of 5.0 and 7.0.
 """
 
-from __future__ import annotations
-
 import re
 import subprocess
 

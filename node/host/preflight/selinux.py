@@ -1,7 +1,5 @@
 """Check whether SELinux confines containers, and whether its policy lets them run and use their volumes."""
 
-from __future__ import annotations
-
 import errno
 import os
 import re

@@ -5,8 +5,6 @@ only express a site's policy are not checked. Nor is hardening that breaks users
 user namespaces, and debuggers and MPI's shared memory need ptrace.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 import msgspec

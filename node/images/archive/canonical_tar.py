@@ -15,8 +15,6 @@ with it:
 Only `CanonicalTar.stream` performs I/O, to read the content of files.
 """
 
-from __future__ import annotations
-
 import bisect
 import itertools
 import os

@@ -3,8 +3,6 @@
 The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import lzma

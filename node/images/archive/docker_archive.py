@@ -1,7 +1,5 @@
 """Write an image in the format of `docker save`, with its canonical tar as the only layer."""
 
-from __future__ import annotations
-
 import json
 import platform
 import tarfile

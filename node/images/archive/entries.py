@@ -3,8 +3,6 @@
 Names are bytes throughout, because a file name need not be valid text.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 import msgspec

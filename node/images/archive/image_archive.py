@@ -4,8 +4,6 @@ Detection uses only file names, and each copy is recorded with its digest. `oci.
 the files freely, so only the manifest determines the role of each file.
 """
 
-from __future__ import annotations
-
 import hashlib
 import posixpath
 import re

@@ -8,8 +8,6 @@ The rules of `rootfs_builder.py` apply otherwise. An entry below a lower layer's
 leads within the image. aufs metadata that old tools left in layers, such as `.wh..wh.plnk`, is ignored.
 """
 
-from __future__ import annotations
-
 from fofoca.tar.members import ArchiveMember, format_name
 from node.images.archive.entries import normalize_path
 from node.images.archive.rootfs_builder import Inode, RootfsBuilder, join_path, wrap_os_errors

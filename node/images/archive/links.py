@@ -1,7 +1,5 @@
 """Resolve symlinks within a root file system as the kernel does in a container, never above the root."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 LINKS_MAX = 40

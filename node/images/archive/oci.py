@@ -6,8 +6,6 @@ verified against the digest and size in the file that references it. The content
 configuration's `diff_ids` during unpacking.
 """
 
-from __future__ import annotations
-
 import json
 import posixpath
 import re

@@ -4,8 +4,6 @@ Platforms use Go's names, as in the OCI image specification. An image serves the
 compatible variant is preferred. An ARM host cannot run variants above its own version.
 """
 
-from __future__ import annotations
-
 from platform import machine as machine_name
 
 import msgspec

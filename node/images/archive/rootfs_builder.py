@@ -16,8 +16,6 @@ The directory must be private to this process. All checks use the in-memory list
 modifies the directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Container, Iterator
 from contextlib import contextmanager

@@ -3,8 +3,6 @@
 Passwords are stored encrypted. A registry that is not listed is never contacted.
 """
 
-from __future__ import annotations
-
 import re
 import ssl
 from fnmatch import fnmatchcase

@@ -1,7 +1,5 @@
 """Parse and respond to a registry's authentication challenges (RFC 9110, section 11, and Docker's token scheme)."""
 
-from __future__ import annotations
-
 import base64
 import re
 from collections.abc import Iterable, Mapping

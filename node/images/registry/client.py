@@ -4,8 +4,6 @@ The client handles connections, authentication, redirects and timeouts. It never
 not allowed, and it does not interpret the content of images.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping

@@ -6,8 +6,6 @@ requests share one pull. If that node cannot pull the image, the next one is tri
 the image's name is replicated once it is stored.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Get a registry's credentials from a program that implements Docker's credential helper protocol."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

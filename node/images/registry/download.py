@@ -3,8 +3,6 @@
 The blobs are saved in the node's cache, so images share them, and an interrupted download resumes after a restart.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import Awaitable, Callable, Sequence

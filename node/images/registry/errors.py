@@ -1,7 +1,5 @@
 """Errors in communication with a registry. Every message names the registry."""
 
-from __future__ import annotations
-
 from node.images.errors import FetchInterrupted, ImageError
 
 

@@ -1,7 +1,5 @@
 """The operations on the allowlist of registries that the API offers."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from node.images.registry.allowed import AllowedRegistries, Registry

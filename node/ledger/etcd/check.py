@@ -1,7 +1,5 @@
 """Check whether an etcd cluster is suitable for ledgers, and suggest fixes. The checks are read-only."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import AsyncIterator

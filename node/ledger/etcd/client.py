@@ -5,8 +5,6 @@ have the gateway's form (etcd.io/docs/v3.4/dev-guide/api_grpc_gateway), with key
 calls to a managed etcd use gRPC instead.
 """
 
-from __future__ import annotations
-
 import base64
 import ssl
 from collections.abc import Mapping, Sequence

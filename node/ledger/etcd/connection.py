@@ -1,7 +1,5 @@
 """Connections to etcd members: httpx for the JSON gateway, and plain streams for the gRPC client."""
 
-from __future__ import annotations
-
 import ssl
 from typing import TYPE_CHECKING
 from urllib.parse import urlsplit

@@ -3,8 +3,6 @@
 This module uses only as much of HTTP/2 as one call at a time per connection needs.
 """
 
-from __future__ import annotations
-
 import select
 import ssl
 from collections.abc import Mapping

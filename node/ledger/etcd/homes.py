@@ -1,7 +1,5 @@
 """List the home nodes that have a ledger in etcd, and check whether an agent holds a ledger."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from node.ledger.etcd.client import EtcdClient, after_prefix, data, get, transact

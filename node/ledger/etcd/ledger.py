@@ -12,8 +12,6 @@ deletes any other pieces, so a partial batch is never visible.
 While etcd is unreachable, commits wait and are retried with backoff. `write_error` gives the reason.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 from pathlib import Path

@@ -9,8 +9,6 @@ The lock uses three keys:
 - `wanted` is set by a home node that has returned, to request the lock from its failover node.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

@@ -4,8 +4,6 @@ The tables list only the fields that Fofoca uses (etcd.io/docs/v3.4/dev-guide/ap
 decoded response has bytes instead of base64, and integers instead of decimal strings.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import Any, NamedTuple
 

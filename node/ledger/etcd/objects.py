@@ -1,7 +1,5 @@
 """The cluster objects in etcd. Each record is the value of the key PREFIX/CLUSTER/objects/KIND/NAME."""
 
-from __future__ import annotations
-
 import time
 
 import trio

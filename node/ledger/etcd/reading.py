@@ -3,8 +3,6 @@
 `ledger.py` writes them, and docs/internals/store.md describes the key layout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable, Sequence
 from os.path import commonprefix
 

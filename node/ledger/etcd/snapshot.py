@@ -1,7 +1,5 @@
 """Read the ledgers of all home nodes from etcd at a single revision, without locking them."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Sequence
 

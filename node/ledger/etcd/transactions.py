@@ -7,8 +7,6 @@ etcd rejects a transaction that touches a key twice. Only the last change of eac
 parts are deleted starting at the first one that is not overwritten.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Sequence
 
 import msgspec

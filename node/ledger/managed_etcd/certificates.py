@@ -5,8 +5,6 @@ nothing has to be distributed. A node trusts the authorities of all its keys, an
 certificate. Key rotation therefore also rotates the certificates, and etcd is inaccessible without a cluster key.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ etcd has a similar check, but it only raises the CORRUPT alarm, which stops all 
 Fofoca does not enable that check. If the alarm is raised anyway, it is cleared once the members agree.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from contextlib import suppress
 

@@ -4,8 +4,6 @@ The member's data, log and membership file are in the data directory. The agent 
 its command line. The member has its own ports, so any other etcd on the host is unaffected.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import signal

@@ -1,7 +1,5 @@
 """Find the installed etcd, choose the options for its version, and interpret its exit messages."""
 
-from __future__ import annotations
-
 import functools
 import os
 import re

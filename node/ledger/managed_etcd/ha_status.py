@@ -1,7 +1,5 @@
 """Each node's gossiped high availability status, and the cluster-wide status derived from all of them."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 import msgspec

@@ -6,8 +6,6 @@ and dissolve the etcd. Each node adopts the newest gossiped ledger location (see
 hosts the etcd leader manages the membership (see `membership_manager.py`).
 """
 
-from __future__ import annotations
-
 import secrets
 import time
 from collections.abc import Callable, Collection, Mapping, Sequence

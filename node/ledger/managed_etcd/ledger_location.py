@@ -10,8 +10,6 @@ Two accesses refer to the same etcd if their `cluster` is equal. Every node adop
 node has created, and persists it before acting on it. `cluster/replication` decides which hosts are members.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
 from math import inf

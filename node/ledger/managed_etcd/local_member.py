@@ -3,8 +3,6 @@
 The node's ledger may be in an etcd that this host is a member of, so the member starts before the ledger is opened.
 """
 
-from __future__ import annotations
-
 import fcntl
 import time
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Query etcd's members, and convert the responses into the records of `cluster.replication`."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any

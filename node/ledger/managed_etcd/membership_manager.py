@@ -1,7 +1,5 @@
 """Apply the reconciler's membership changes, and reclaim unused space, on the node that hosts the etcd leader."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import TypeAlias

@@ -1,7 +1,5 @@
 """Hand over this host's etcd membership before the host leaves permanently. Its agent must be stopped."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 

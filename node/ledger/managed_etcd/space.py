@@ -1,7 +1,5 @@
 """Keep the managed etcd below its quota, and report when the stored data itself approaches it."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 

@@ -5,8 +5,6 @@ version and reduced rows (`reduced_rows.py`). Two more tables hold the real vers
 back when the file is opened as a ledger. A trigger stops earlier releases from restoring or running the reduced rows.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterable
 

@@ -8,8 +8,6 @@ otherwise be a memory-mapped file, and writing to one crashes the process on a f
 No other process can read the file meanwhile, so the agent makes the backups.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import sqlite3

@@ -6,8 +6,6 @@ This module orders the commits and handles a full disk. `database_file.py` acces
 lock and watermark.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from collections.abc import Callable, Sequence

@@ -7,8 +7,6 @@ and is not synced. It is therefore exact after kill -9, and may be behind the le
 ahead. Agents on the first release write only their process ID and remove that line, which leaves no watermark.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 from contextlib import suppress

@@ -4,8 +4,6 @@ The table and its index are each scanned from both ends until an error occurs, b
 behind it from one side only. The index identifies rows that the table scan missed.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator
 from contextlib import closing, suppress

@@ -7,8 +7,6 @@ Once the reserve is exhausted, commits wait for space (`waiting`) and resume aut
 agent's in-memory state.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -7,8 +7,6 @@ the log's position after each commit and verifies it before SQLite opens the log
 This module never writes. The format is described at sqlite.org/fileformat2.html#the_write_ahead_log.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 from pathlib import Path

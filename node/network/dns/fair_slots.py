@@ -5,8 +5,6 @@ others, whether it has one container or a hundred. Owners are compared first, an
 caller defines what happens when a slot is preempted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

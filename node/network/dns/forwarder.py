@@ -4,8 +4,6 @@ The servers are tried in the order of resolv.conf. The next one is tried as soon
 or when its head start has passed. Earlier servers can still respond after that, and the first usable response wins.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

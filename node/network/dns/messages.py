@@ -6,8 +6,6 @@ records that fit, for clients without TCP.
 dnspython is imported on first use. It would slow down the start of every agent, and many never receive a query.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Sequence
 from contextlib import suppress

@@ -14,8 +14,6 @@ A job's containers have `job-ID.fofoca` as a search domain in resolv.conf, so th
 Containers can resolve only their owner's tasks and services. Other owners' names appear not to exist.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 

@@ -1,7 +1,5 @@
 """Build a container's DNS search list: the job's domain, the cluster's domain, and then the host's domains."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.host.durable_file import read_text_or_empty

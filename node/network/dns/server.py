@@ -9,8 +9,6 @@ in the requester's own job. If the member is still missing, perhaps because its 
 SERVFAIL. Stub resolvers retry after SERVFAIL but treat NXDOMAIN as final.
 """
 
-from __future__ import annotations
-
 import errno
 import socket
 from abc import ABC, abstractmethod

@@ -4,8 +4,6 @@ A service name resolves to the service's virtual address, and an instance name t
 Responses with several instances are shuffled, because most programs use the first one.
 """
 
-from __future__ import annotations
-
 import random
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """A copy of the names that a node's containers can resolve, for the time in which its agent is not running."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

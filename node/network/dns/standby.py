@@ -7,8 +7,6 @@ kernel queues queries instead of refusing them. The standby exits after that han
 The agent also sends heartbeats to the shell. While they are missing, the module serves beside the unresponsive agent.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

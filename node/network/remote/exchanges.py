@@ -5,8 +5,6 @@ the reuse of an instance's address, the paced introduction of long-running conta
 address, a saved listing without scopes, or the agent's shutdown.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable
 from contextlib import closing

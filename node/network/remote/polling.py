@@ -4,8 +4,6 @@ While there is such a node, every node gossips a version and short digests of it
 a node that shares an owner requests that owner's tasks. A digest collision only causes an unnecessary request.
 """
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """The gossiped status of a node's container network."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from ipaddress import ip_network

@@ -4,8 +4,6 @@ The job's home node reports where the tasks run, and exchanges with those nodes 
 both firewalls for the connection that usually follows. Without the home node, all nodes are consulted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
 

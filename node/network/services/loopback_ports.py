@@ -4,8 +4,6 @@ The kernel's rules redirect all other addresses, but loopback packets cannot lea
 these connections and copies their bytes. Only TCP is supported, and the ports are unavailable while the agent restarts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from contextlib import suppress
 from itertools import count

@@ -1,7 +1,5 @@
 """Store the fences of this node's service backends, and derive their targets from containers and announcements."""
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterable, Iterator
 from pathlib import Path
 

@@ -5,8 +5,6 @@ address. Each node translates it for its own containers to the service's ready i
 kernel pins each connection to its first instance.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from functools import lru_cache
 from hashlib import blake2b

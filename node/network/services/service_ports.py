@@ -8,8 +8,6 @@ The conntrack entry of an unanswered connection expires within a second. A clien
 therefore reaches another instance, even before the failure of the first instance's host is detected.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar

@@ -11,8 +11,6 @@ therefore follows. Linux's conntrack passes it without checking the window, and 
 which the response would be translated to an instance again.
 """
 
-from __future__ import annotations
-
 import socket
 import struct
 from collections.abc import Collection, Iterable

@@ -5,8 +5,6 @@ does not monitor a host whose agent has left, and a reboot looks like an agent's
 an instance only while its address responds to probes.
 """
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterable, Set
 from concurrent.futures import ThreadPoolExecutor

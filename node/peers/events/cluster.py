@@ -4,8 +4,6 @@ Each node stores its own events, and the node that serves the client collects th
 observed, such as a node failure, appears once. The API checks permissions.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import AsyncGenerator, Callable, Iterable, Sequence
 

@@ -8,8 +8,6 @@ any position between the two is equivalent. Nodes that the common position does 
 and offset: `1766500000123456.n3.-2500000`.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -1,7 +1,5 @@
 """The stored form of an event, and the types for filtering and paging events."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import msgspec

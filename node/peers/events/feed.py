@@ -4,8 +4,6 @@ While there are followers, the feed has one long poll open to each node. It buff
 reads them at its own pace. A follower fetches older events from the nodes directly.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager

@@ -5,8 +5,6 @@ so a power cut can lose the last few seconds. Nothing depends on events for corr
 rejects writes, and a damaged file is moved aside.
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Sequence

@@ -4,8 +4,6 @@ Every node records these events, so they survive whichever nodes remain. A share
 A node that reaches only a minority may itself be isolated, so its events do not state that the others have failed.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Sequence
 
 from cluster import Member, MemberChanged, StateChanged, Status

@@ -1,7 +1,5 @@
 """Choose the container network of a new host."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from ipaddress import IPv4Network

@@ -3,8 +3,6 @@
 The operator's other settings are preserved. The previous configuration and key are saved with the suffix `.former`.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import shutil

@@ -5,8 +5,6 @@ secret. The secret encrypts the host's request and the node's response, which co
 itself is never sent, so an eavesdropper cannot read the exchange.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import os

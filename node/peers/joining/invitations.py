@@ -5,8 +5,6 @@ host retries because the response was lost, it gets the same response and counts
 member, retries in its name are rejected, so they cannot be used to obtain the keys.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Any

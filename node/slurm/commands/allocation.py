@@ -4,8 +4,6 @@ Such a job runs `srun --hold`. The client holds an exec session open in it, and 
 Nodes are therefore not reserved for a client that has gone.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """The shell script that stores a file from its standard input, for `sbcast` and `srun --bcast`."""
 
-from __future__ import annotations
-
 RECEIVE_SCRIPT = r"""
 to=$1
 [ -d "$to" ] && to=${to%/}/$2

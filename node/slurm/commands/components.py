@@ -3,8 +3,6 @@
 Each component runs its own step, and the steps share one rank space.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

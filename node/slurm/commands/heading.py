@@ -1,7 +1,5 @@
 """The lines that precede a long, repeated or verbose table."""
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -1,7 +1,5 @@
 """Reach the containers of a running job, from one of its nodes or from outside."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import time

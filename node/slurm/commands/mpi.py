@@ -4,8 +4,6 @@ The launcher runs as a single task and starts its daemons through `srun` within 
 receive Slurm's task variables.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping, Sequence
 

@@ -4,8 +4,6 @@ srun truncates them once, because tasks on several nodes would otherwise truncat
 srun's node writes a file that all tasks share. The other nodes send their output to srun.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence

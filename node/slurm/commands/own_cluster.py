@@ -1,7 +1,5 @@
 """Check the cluster that a command selects."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Mapping
 

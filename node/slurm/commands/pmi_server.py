@@ -1,7 +1,5 @@
 """Prepare the PMI servers of a step, which each node's launcher starts. native/pmi/pmi.c describes them."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import threading

@@ -3,8 +3,6 @@
 Errors use Slurm's wording and exit codes, on which other tools depend.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable, Sequence

@@ -1,7 +1,5 @@
 """sacct: show the requests, results and usage of jobs, including archived ones."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """sacctmgr: show and change the accounts, users, associations and QOS in the cluster's settings."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 A command computes all of its changes before it sends the first, so a mistyped word changes nothing.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple

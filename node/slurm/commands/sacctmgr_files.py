@@ -1,7 +1,5 @@
 """The `load` and `dump` commands of sacctmgr."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from pathlib import Path

@@ -4,8 +4,6 @@ The shell runs on the allocated node, as with Slurm's `use_interactive_step`. It
 requested nodes, and tasks can reach `mpirun`.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

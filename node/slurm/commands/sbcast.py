@@ -3,8 +3,6 @@
 The file is sent as the standard input of a step with one task per node.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Sequence

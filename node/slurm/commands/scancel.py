@@ -1,7 +1,5 @@
 """scancel: cancel or signal jobs and array elements."""
 
-from __future__ import annotations
-
 import os
 import re
 import sys

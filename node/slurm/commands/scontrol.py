@@ -1,7 +1,5 @@
 """scontrol: show details of jobs, nodes and partitions, and modify them."""
 
-from __future__ import annotations
-
 import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence

@@ -1,7 +1,5 @@
 """`scontrol reboot`, `scontrol cancel_reboot`, and the power states of `scontrol update`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from typing import TYPE_CHECKING

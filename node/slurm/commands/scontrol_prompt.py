@@ -1,7 +1,5 @@
 """The interactive mode of scontrol, which reads one command per line."""
 
-from __future__ import annotations
-
 import shlex
 import signal
 import sys

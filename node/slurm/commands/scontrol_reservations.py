@@ -1,7 +1,5 @@
 """`scontrol create reservation` and `scontrol delete ReservationName=`."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from itertools import count

@@ -1,7 +1,5 @@
 """scontrol show: print the details of jobs, steps, nodes, partitions and other entities."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -1,7 +1,5 @@
 """scontrol listpids, pidinfo and update StepId: the processes of the jobs on this node, and a step's time limit."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

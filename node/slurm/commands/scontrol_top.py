@@ -1,7 +1,5 @@
 """scontrol top: move a pending job ahead of its owner's other pending jobs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """scrontab: install, edit, list and remove cron jobs. Each crontab entry becomes a schedule."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -3,8 +3,6 @@
 Slurm's other statistics describe the threads and calls of its controller. They are omitted, because Fofoca has none.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 

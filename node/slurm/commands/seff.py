@@ -1,7 +1,5 @@
 """seff: report how much of its requested resources a job used, and recommend future requests."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping, Sequence
 from typing import Any

@@ -3,8 +3,6 @@
 Sessions survive the restart of an agent, so their nodes would notice the missing client only after ten minutes.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

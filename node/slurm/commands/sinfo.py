@@ -1,7 +1,5 @@
 """sinfo: list partitions and nodes."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

@@ -3,8 +3,6 @@
 All factors are in seconds of waiting time, and their sum is the priority by which the queue leader orders a tier.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping, Sequence
 from functools import partial

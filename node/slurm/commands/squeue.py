@@ -1,7 +1,5 @@
 """squeue: list pending and running jobs."""
 
-from __future__ import annotations
-
 import os
 import sys
 import time

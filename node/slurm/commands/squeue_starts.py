@@ -1,7 +1,5 @@
 """Add the forecast's start times to `squeue --start`."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Iterable
 from time import time

@@ -1,7 +1,5 @@
 """sreport: report the cluster usage of accounts and users, in whole days."""
 
-from __future__ import annotations
-
 import calendar
 import time
 from collections import Counter, defaultdict

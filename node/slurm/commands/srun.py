@@ -3,8 +3,6 @@
 Inside a job, srun.c handles single-node steps itself and calls this module for all others.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

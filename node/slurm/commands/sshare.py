@@ -1,7 +1,5 @@
 """sshare: show the shares and recent usage of accounts and users."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple

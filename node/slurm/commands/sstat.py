@@ -1,7 +1,5 @@
 """sstat: show the current resource usage of running jobs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Sequence
 from functools import partial

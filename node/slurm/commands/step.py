@@ -1,7 +1,5 @@
 """Run one step of a job, from one of its nodes or from outside."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Mapping, Sequence

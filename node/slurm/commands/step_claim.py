@@ -1,7 +1,5 @@
 """Register a step in its job's table through `srun --claim`, and receive the step's events from that process."""
 
-from __future__ import annotations
-
 import io
 import subprocess
 import threading

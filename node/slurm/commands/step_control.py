@@ -3,8 +3,6 @@
 Each part's launcher decides which processes receive a signal (srun_signals.h).
 """
 
-from __future__ import annotations
-
 import queue
 import signal
 import threading

@@ -1,7 +1,5 @@
 """Copy srun's stdin to the parts of a step."""
 
-from __future__ import annotations
-
 import errno
 import io
 import os

@@ -1,7 +1,5 @@
 """The marks and requests of the processes that run steps. native/shared/step_marks.h describes them."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import signal

@@ -1,7 +1,5 @@
 """Restore the lines of a remote part's output, which arrives in arbitrary chunks, and extract the part's events."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from select import PIPE_BUF

@@ -1,7 +1,5 @@
 """Start the parts of a step, of which there is one per node, and relay their streams and signals."""
 
-from __future__ import annotations
-
 import os
 import resource
 import signal

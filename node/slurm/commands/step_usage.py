@@ -1,7 +1,5 @@
 """Combine the usage that srun_usage.c measures on each node of a step."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import NamedTuple
 

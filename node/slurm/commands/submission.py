@@ -1,7 +1,5 @@
 """Submit jobs for sbatch, srun and salloc, and report rejections in Slurm's wording."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Run a shell or another command on one of a job's nodes, attached to this terminal."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

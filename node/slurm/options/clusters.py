@@ -1,7 +1,5 @@
 """Refuse the name of another cluster, because the commands would otherwise act on this one."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from node.slurm.options.option_parser import OptionError

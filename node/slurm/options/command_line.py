@@ -4,8 +4,6 @@ A colon separates components. Within one, the command line takes precedence over
 directives, and these over the options that it inherits from the preceding component.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 

@@ -1,7 +1,5 @@
 """Combine the components of a heterogeneous job into one gang in which each component has its own nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import compress
 from typing import Any

@@ -5,8 +5,6 @@ an unescaped `%` is an ordinary character. As in cron, variables are exported, S
 before `%` is removed.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Mapping

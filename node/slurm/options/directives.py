@@ -1,7 +1,5 @@
 """Parse the `#SBATCH` directives of a batch script, and validate the script."""
 
-from __future__ import annotations
-
 import shlex
 from collections.abc import Iterator
 

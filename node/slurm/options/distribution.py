@@ -1,7 +1,5 @@
 """Parse `--distribution`, which orders a step's ranks over its nodes."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Mapping

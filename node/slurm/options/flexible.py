@@ -1,7 +1,5 @@
 """Translate Slurm's options to a flexible gang, whose layout the scheduler chooses when the job starts."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Mapping
 from typing import Any

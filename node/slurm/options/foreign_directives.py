@@ -1,7 +1,5 @@
 """Translate the common `#PBS` and `#BSUB` directives to sbatch's options."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Translate option values for which Slurm accepts more forms than Fofoca's own parsers."""
 
-from __future__ import annotations
-
 import re
 
 from fofoca.job_syntax import MAIL_TYPE_EVENTS

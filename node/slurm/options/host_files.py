@@ -1,7 +1,5 @@
 """Read host files for `-F FILE`, and for `-w` and `-x` values that contain a slash, which Slurm treats as paths."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 

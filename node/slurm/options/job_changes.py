@@ -1,7 +1,5 @@
 """Translate `scontrol update JobId=` to the body of PATCH /v1/jobs/ID, and API errors to Slurm's messages."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from typing import Any

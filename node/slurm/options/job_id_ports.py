@@ -4,8 +4,6 @@ Slurm's job IDs are consecutive, so their last digits distinguish the jobs on a 
 identify the job's home node, which all releases guarantee.
 """
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Select jobs by the filters of squeue, sacct and scancel, and by the IDs of jobs and array elements."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar

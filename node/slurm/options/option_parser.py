@@ -7,8 +7,6 @@ Scripts call these commands in loops, so shared imports must be fast. This packa
 `dataclasses` takes longer than a request.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping, Sequence
 from enum import Enum
 from typing import NamedTuple

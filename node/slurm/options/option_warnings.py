@@ -1,7 +1,5 @@
 """Describe the options of sbatch, srun and salloc that are accepted but have no effect, or only a partial one."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Mapping, Sequence
 
 from fofoca.documents import NodeDocument

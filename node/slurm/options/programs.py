@@ -3,8 +3,6 @@
 The format of the `--multi-prog` configuration file follows srun(1). This module performs no I/O.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 from collections.abc import Iterator, Sequence

@@ -3,8 +3,6 @@
 `sizes.py` and `flexible.py` compute the resource amounts. This module does not send the request.
 """
 
-from __future__ import annotations
-
 import posixpath
 import re
 import time

@@ -3,8 +3,6 @@
 `sizes.py` computes a job's resources from the options, `request.py` the rest of the job, and `steps.py` a step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from node.slurm.options.option_parser import (

@@ -4,8 +4,6 @@ Each container has the combined cores, memory and devices of all the job's tasks
 share them.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping

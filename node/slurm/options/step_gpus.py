@@ -5,8 +5,6 @@ This follows srun(1) for `--gpus` and related options, `--gres` and `--gpu-bind`
 visibility variables.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple

@@ -4,8 +4,6 @@ This module interprets `srun`'s step options and encodes the specification that 
 starts no processes.
 """
 
-from __future__ import annotations
-
 import os
 import re
 from collections import Counter

@@ -4,8 +4,6 @@ Other tools parse these texts. In a rejection, Slurm's message is the last line,
 specific reason.
 """
 
-from __future__ import annotations
-
 import math
 import re
 import sys

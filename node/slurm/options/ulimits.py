@@ -3,8 +3,6 @@
 ulimits.c applies them. The hard limits on the node always cap the values.
 """
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The columns of sacct for jobs, array elements and steps. The names are those of sacct(1)."""
 
-from __future__ import annotations
-
 import pwd
 import re
 import signal

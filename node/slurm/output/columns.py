@@ -4,8 +4,6 @@ Columns are selected by letter (`%.18i`) or by name (`JobID:20`, or `JobID%-20` 
 handles widths, headers and separators. Each table defines its own columns.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sys

@@ -1,7 +1,5 @@
 """Describe the cluster's settings and fixed behaviour as the parameters of `scontrol show config`."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """Format jobs as the JSON that Slurm's commands print with `--json`, for the fields that clients read by name."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import Any

@@ -1,7 +1,5 @@
 """The columns of squeue, by letter (`-o`) and by name (`-O`). See squeue(1) for their meanings."""
 
-from __future__ import annotations
-
 import os
 import re
 import time

@@ -1,7 +1,5 @@
 """Format nodes, partitions, reservations and licences as the JSON that Slurm's commands print."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Derive the periods in which nodes were unavailable from the cluster's event log."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import dataclass
 

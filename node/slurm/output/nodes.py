@@ -1,7 +1,5 @@
 """Present the API's nodes and partitions as Slurm's commands list them."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, cast

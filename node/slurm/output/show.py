@@ -4,8 +4,6 @@ Field names and line breaks match scontrol exactly, because scripts extract valu
 squeue or sinfo also show are referenced in the templates by their column names.
 """
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Mapping

@@ -4,8 +4,6 @@ A line has the form `KIND - 'NAME':WORD=VALUE:...`. A `Parent` line selects the 
 accounts and users are.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Import a Slurm site's accounts, users, associations and QOS from the tables that `sacctmgr show` prints."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable, Mapping
 

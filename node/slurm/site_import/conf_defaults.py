@@ -5,8 +5,6 @@ absent here if it has no default, or if Fofoca does not apply its default, as wi
 every value of such a key. All keys and values are in lower case.
 """
 
-from __future__ import annotations
-
 UNLIMITED = ("unlimited", "infinite", "-1")
 _KEYS_BY_SPELLINGS = {
     ("0",): "completewait corespeccount defcpupergpu defmempergpu gracetime healthcheckinterval inactivelimit "

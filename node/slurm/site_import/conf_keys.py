@@ -3,8 +3,6 @@
 The kinds of line are "nodename", "partitionname" and "" (global parameters). All keys are in lower case.
 """
 
-from __future__ import annotations
-
 import re
 
 IMPORTED = {

@@ -4,8 +4,6 @@ Nothing is dropped silently. Every directive is imported, reported, or listed he
 An absent directive has Slurm's default.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from typing import Any

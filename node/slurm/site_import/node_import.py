@@ -1,7 +1,5 @@
 """Compare the nodes of slurm.conf with those of the cluster, and derive each partition's default memory from them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any

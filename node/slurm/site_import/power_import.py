@@ -1,7 +1,5 @@
 """Convert the power saving parameters of slurm.conf to the `power` setting."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 from typing import Any

@@ -1,7 +1,5 @@
 """Convert Slurm's PreemptType and PreemptMode to the preemption setting and the fields of partitions."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from typing import Any
 

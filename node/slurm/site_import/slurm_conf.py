@@ -4,8 +4,6 @@ The rules become cluster settings. The parameters are those of slurm.conf(5). Pa
 not imported are reported by name.
 """
 
-from __future__ import annotations
-
 import re
 from collections import Counter
 from collections.abc import Callable, Container, Iterable, Iterator, Mapping

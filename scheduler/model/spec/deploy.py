@@ -1,7 +1,5 @@
 """The options that only a service has. They are part of its spec, so a change creates a new version."""
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -6,8 +6,6 @@ point without following symbolic links. Paths are restricted to simple character
 at spaces.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

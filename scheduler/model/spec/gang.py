@@ -1,7 +1,5 @@
 """Gangs: tasks that start together on several nodes or not at all."""
 
-from __future__ import annotations
-
 import re
 
 from scheduler.model.layout import Counts

@@ -3,8 +3,6 @@
 The node runs the checks, and scheduler/executor/task_health.py derives the task's health from their results.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import re

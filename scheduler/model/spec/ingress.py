@@ -1,7 +1,5 @@
 """The syntax of an ingress rule, HOST[/PATH]:PORT."""
 
-from __future__ import annotations
-
 import re
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """A task's lifecycle options: restart policy, backoff, health check and signals."""
 
-from __future__ import annotations
-
 import enum
 import math
 

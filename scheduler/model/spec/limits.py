@@ -5,8 +5,6 @@ scheduler/placement/requirements.py determines which nodes support them. Users r
 an operator has defined, never by path.
 """
 
-from __future__ import annotations
-
 import re
 
 from scheduler.model.spec.part import Part, require

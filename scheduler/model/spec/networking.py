@@ -4,8 +4,6 @@ A job cannot choose an IP address, because addresses belong to nodes and a task 
 reach a task are its DNS name, `task-INDEX.job-ID.fofoca`, and its published ports.
 """
 
-from __future__ import annotations
-
 import enum
 import re
 from collections.abc import Iterable, Iterator

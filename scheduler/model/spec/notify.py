@@ -1,7 +1,5 @@
 """The options for job notifications. Only the job's home reads them and sends the notifications."""
 
-from __future__ import annotations
-
 import enum
 import re
 

@@ -4,8 +4,6 @@ The same struct defines the JSON that users send, the ledger row and the wire fo
 Decoding always rejects unknown fields, because a node must never silently ignore a limit that it does not support.
 """
 
-from __future__ import annotations
-
 import re
 
 import msgspec

@@ -4,8 +4,6 @@ The targets `id:1001`, `name:db` and `label:tier=db` match every running job wit
 evaluated when a task starts, and applies only to the job that has the rule.
 """
 
-from __future__ import annotations
-
 import re
 
 from scheduler.model.spec.part import Part, require

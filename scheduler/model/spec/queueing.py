@@ -3,8 +3,6 @@
 The dependency types have the same names and meanings as in Slurm's `sbatch --dependency`.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 import re

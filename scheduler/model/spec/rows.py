@@ -1,7 +1,5 @@
 """The table of an array that has one task for each row. `scheduler/model/array_rows.py` applies it to the tasks."""
 
-from __future__ import annotations
-
 from scheduler.model.spec.part import Part
 
 

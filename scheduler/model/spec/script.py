@@ -4,8 +4,6 @@ The options follow Slurm's `sbatch`, so that existing scripts work. Paths are re
 with the permissions of the job's user only, so redirection requires a local account on the nodes.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 # A waiting srun of release 0.7 imports this function from here after an upgrade.

@@ -1,7 +1,5 @@
 """The components of a heterogeneous batch script, which the Slurm commands list separately."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from scheduler.model.spec.part import Part, require

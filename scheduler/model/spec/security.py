@@ -4,8 +4,6 @@ Some protections always apply and have no option: a user namespace, a system cal
 files in /proc and /sys, and no inherited file descriptors.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

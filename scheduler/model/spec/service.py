@@ -3,8 +3,6 @@
 The service's controller adds this part to the specs that it submits. Users cannot set it.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.spec.networking import Publish

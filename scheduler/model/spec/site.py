@@ -1,7 +1,5 @@
 """The part of a job spec that a site's controller adds to the site's containers. Users cannot set it."""
 
-from __future__ import annotations
-
 import msgspec
 
 

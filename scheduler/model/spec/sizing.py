@@ -4,8 +4,6 @@ The amounts themselves are in the job's `request`. These fields determine how th
 exclusive job gets, and which `SLURM_*` variables describe the allocation.
 """
 
-from __future__ import annotations
-
 import enum
 
 from scheduler.model.spec.part import Part, require

@@ -1,7 +1,5 @@
 """The files that are transferred into a task's work directory before it starts, and out of it after it exits."""
 
-from __future__ import annotations
-
 import re
 
 from scheduler.model.spec.part import Part, require

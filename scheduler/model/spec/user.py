@@ -4,8 +4,6 @@ Only the home sets the account, from the kernel's credentials of the submitting 
 differs refuses the job.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from scheduler.model.spec.files import Need

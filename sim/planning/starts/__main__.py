@@ -1,7 +1,5 @@
 """The queue leader's child process. It reads a `ClusterState` from stdin, and writes a `StartForecast` to stdout."""
 
-from __future__ import annotations
-
 import sys
 from time import monotonic, process_time
 

@@ -1,7 +1,5 @@
 """Prepare the jobs that all replays of a forecast share, and select those that fit within its cost."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field

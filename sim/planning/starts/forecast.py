@@ -4,8 +4,6 @@ The replays have no future submissions, which can overtake a waiting job. The ra
 spread. `benchmarks/sim/start_times.py` measures how often it holds.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 

@@ -1,7 +1,5 @@
 """Start the replay's queue from the state of a live cluster, and give it real job specs instead of a trace's rows."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from math import inf
 from typing import Any

@@ -4,8 +4,6 @@ Every task is assumed to succeed. Only the first few waiting tasks of each shape
 of a step does not grow with the backlog.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Draw the run times of tasks from their owners' recent jobs."""
 
-from __future__ import annotations
-
 import random
 from bisect import bisect_right
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """When problems are sent, and when they count as resolved."""
 
-from __future__ import annotations
-
 from cluster.problems.announcements import SENT_MAX, Delivery, ProblemHistory, after_attempt, merged, next_message
 from cluster.problems.model import Kind, Problem
 

@@ -1,7 +1,5 @@
 """The problems that follow from the cluster's facts, and who sees them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for etcd membership planning while hosts join, become unreachable and fail permanently, in virtual time."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

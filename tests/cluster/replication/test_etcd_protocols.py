@@ -1,7 +1,5 @@
 """Tests for creating the etcd cluster, supervising a member, reconciling the members, and retiring a host."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Reduce the output of `docker-compose config` and a request to an agent to one form, so that they can be compared."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -4,8 +4,6 @@
 tests/end_to_end/test_docker_conformance.py compares a lab with that file.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Build test images that imitate popular ones from this machine's programs, in the format of `docker save`."""
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

@@ -1,7 +1,5 @@
 """An engine that runs the Docker conformance cases on a lab."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path

@@ -7,8 +7,6 @@ builds the images' base with mmdebstrap. It fails if an acknowledged order is lo
 that `DIFFERENCES` and docs/guides/compose.md do not list.
 """
 
-from __future__ import annotations
-
 import argparse
 import json
 import os

@@ -20,8 +20,6 @@ If there are differences, the test prints one line for each and exits with code 
 seed produces the same faults, but their timing varies on real machines.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import random

@@ -5,8 +5,6 @@ It compares three sources for every job: the response that its client received, 
 that its tasks wrote.
 """
 
-from __future__ import annotations
-
 import time
 from collections import Counter, defaultdict
 from collections.abc import Iterator

@@ -3,8 +3,6 @@
 A node has at most one fault at a time, and at least one node has none. Each fault is repaired after its own delay.
 """
 
-from __future__ import annotations
-
 import heapq
 import os
 import random

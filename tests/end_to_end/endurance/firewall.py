@@ -3,8 +3,6 @@
 The agent must restore its rules within seconds, and no task may lose its attempt as a result.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import Counter

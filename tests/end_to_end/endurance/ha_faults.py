@@ -5,8 +5,6 @@ to full redundancy. Each round also rotates the cluster key. In the last part of
 that is never replaced. By the end, every other host has been removed and replaced with a new one.
 """
 
-from __future__ import annotations
-
 import ipaddress
 import random
 import subprocess

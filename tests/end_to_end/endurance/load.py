@@ -5,8 +5,6 @@ reveals whose output, result and ID a client gets. A submission that gets no res
 key, as a real client should do.
 """
 
-from __future__ import annotations
-
 import http.client
 import json
 import random

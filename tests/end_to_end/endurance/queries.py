@@ -4,8 +4,6 @@ A response may report the known state, or that the home node is unreachable. It 
 received, report a wrong final state, or omit a job from a list without naming its home node.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -4,8 +4,6 @@ A reservation of all nodes for next month must not affect jobs that start today.
 other users' jobs elsewhere, and lets the tasks on that node continue.
 """
 
-from __future__ import annotations
-
 import random
 import time
 from collections import Counter

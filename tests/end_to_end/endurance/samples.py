@@ -7,8 +7,6 @@ represented by its minimum, because usage that varies with the jobs is not a lea
 instead.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator

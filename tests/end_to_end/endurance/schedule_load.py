@@ -1,7 +1,5 @@
 """Run a schedule during the test, and check that no scheduled time got two jobs and that it still runs at the end."""
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterator

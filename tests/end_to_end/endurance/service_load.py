@@ -4,8 +4,6 @@ Services are changed through nodes of the current version. A change is a new ver
 broken version that must be rolled back. Sites are requested at all gateways, whichever release these run.
 """
 
-from __future__ import annotations
-
 import json
 import random
 import subprocess

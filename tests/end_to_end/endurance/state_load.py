@@ -4,8 +4,6 @@ After a success, an object must have the new value. After a refusal, it must hav
 or no response, it can have either. Usage totals must cover every task that is known to have succeeded, and never drop.
 """
 
-from __future__ import annotations
-
 import base64
 import random
 import time

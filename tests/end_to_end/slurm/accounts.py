@@ -1,7 +1,5 @@
 """Local user accounts for tests, and helpers that run commands as those users on a lab's first node."""
 
-from __future__ import annotations
-
 import json
 import pwd
 import shutil

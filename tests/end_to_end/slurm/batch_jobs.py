@@ -1,7 +1,5 @@
 """Helpers that run batch scripts and MPI programs in a lab."""
 
-from __future__ import annotations
-
 from tests.end_to_end.slurm.accounts import User
 
 MPI = """

@@ -1,7 +1,5 @@
 """Install pinned versions of third-party Slurm clients, once per machine and executable by every account."""
 
-from __future__ import annotations
-
 import fcntl
 import hashlib
 import shutil

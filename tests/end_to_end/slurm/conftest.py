@@ -1,7 +1,5 @@
 """One lab and two local accounts, shared by all tests of host users and removed afterwards."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Slurm's commands report their caller's nice value, and work with output that cannot be written."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

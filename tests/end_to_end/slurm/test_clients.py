@@ -3,8 +3,6 @@
 The workflows run concurrently, because they spend most of their time waiting.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

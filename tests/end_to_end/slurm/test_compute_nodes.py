@@ -1,7 +1,5 @@
 """Dedicated cores, inherited ulimits, ranks over components, and the accounting of array elements and attempts."""
 
-from __future__ import annotations
-
 import json
 import os
 

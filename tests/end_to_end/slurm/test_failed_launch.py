@@ -1,7 +1,5 @@
 """Only the launcher's own report marks an attempt as not started, in new and in warm containers."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.command_line import eventually

@@ -3,8 +3,6 @@
 The tests use two temporary accounts. One account tries to access the other's files and jobs.
 """
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """Imported rules act on real batch scripts as they do in Slurm 22.05."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from pathlib import Path
 

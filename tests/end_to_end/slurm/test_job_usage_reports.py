@@ -1,7 +1,5 @@
 """A regular user is notified of a job's result and of its usage compared with its request, on a lab of three nodes."""
 
-from __future__ import annotations
-
 import json
 import re
 

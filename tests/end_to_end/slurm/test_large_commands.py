@@ -1,7 +1,5 @@
 """Environments and arguments near Linux's limit reach real tasks, on every path that starts one."""
 
-from __future__ import annotations
-
 import hashlib
 
 import pytest

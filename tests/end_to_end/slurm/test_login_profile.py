@@ -1,7 +1,5 @@
 """A job with the login profile can do what its account can do in a login shell, and no more."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

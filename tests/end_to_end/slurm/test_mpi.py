@@ -1,7 +1,5 @@
 """srun starts programs of real MPI libraries on two nodes, without their launchers."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from collections.abc import Iterator

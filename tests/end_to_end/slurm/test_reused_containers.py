@@ -1,7 +1,5 @@
 """Slurm's commands, hooks and agent restarts work for a job that follows other jobs in its container."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`scrontab` behaves as its man page describes, and is backed by the cluster's schedules."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.end_to_end.command_line import eventually

@@ -1,7 +1,5 @@
 """An imported site's rules hold for real users, and its reports count what their jobs held."""
 
-from __future__ import annotations
-
 import subprocess
 import time
 from collections.abc import Iterator

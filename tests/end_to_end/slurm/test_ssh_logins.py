@@ -1,7 +1,5 @@
 """With pam_fofoca.so, a user can log in only to a node that runs one of their jobs, and the session joins that job."""
 
-from __future__ import annotations
-
 import shlex
 import subprocess
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """sacct and sstat report the usage of steps on several nodes."""
 
-from __future__ import annotations
-
 import shutil
 
 import pytest

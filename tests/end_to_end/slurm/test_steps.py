@@ -1,7 +1,5 @@
 """Test job steps, signals, allocations and MPI programs as a regular user on a lab of three nodes."""
 
-from __future__ import annotations
-
 import json
 import os
 import re

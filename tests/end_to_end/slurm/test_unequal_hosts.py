@@ -1,7 +1,5 @@
 """Run multi-node scripts on a lab whose nodes have two, two and four cores."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 from collections.abc import Iterator

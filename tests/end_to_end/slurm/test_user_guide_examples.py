@@ -1,7 +1,5 @@
 """The commands in the batch job guide and in examples/ work and print the documented output."""
 
-from __future__ import annotations
-
 import shutil
 from functools import partial
 from pathlib import Path

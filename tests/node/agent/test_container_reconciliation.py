@@ -3,8 +3,6 @@
 Containers carry their own allocation records. A ledger that was copied from another host lists that host's containers.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from node.agent.agent import reconcile_allocations

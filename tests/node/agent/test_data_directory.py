@@ -1,7 +1,5 @@
 """Tests that the data directory has restrictive permissions and never belongs to another user."""
 
-from __future__ import annotations
-
 import os
 import stat
 from pathlib import Path

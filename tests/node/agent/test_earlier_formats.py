@@ -1,7 +1,5 @@
 """The import of the files in which earlier releases stored cluster objects."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

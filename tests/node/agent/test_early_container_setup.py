@@ -2,8 +2,6 @@
 commit.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 

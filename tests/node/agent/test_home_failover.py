@@ -1,7 +1,5 @@
 """Tests for the failover of a home node: which node takes over, when, and with which configuration."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from pathlib import Path
 

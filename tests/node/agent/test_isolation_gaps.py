@@ -1,7 +1,5 @@
 """A node that lacks a protection accepts no new tasks, unless its operator has accepted that."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

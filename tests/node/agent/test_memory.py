@@ -3,8 +3,6 @@
 Long-lived objects are frozen, so that regular collections skip them. A full collection still frees cycles among them.
 """
 
-from __future__ import annotations
-
 import gc
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests that a node never gives a service a port on which a host program listens."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

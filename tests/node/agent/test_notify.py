@@ -4,8 +4,6 @@ Each notification is delivered once, and never to an address that would trust th
 contact only servers and programs that they create.
 """
 
-from __future__ import annotations
-
 import email
 import json
 import os

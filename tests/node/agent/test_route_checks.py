@@ -1,7 +1,5 @@
 """The checks that lift the fences of former service backends, with real fences and scripted hosts."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import pytest

@@ -1,7 +1,5 @@
 """The submission rule's child process isolates the agent from the rule's faults."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Tests for the agent's notifications to systemd and for the project's unit files."""
 
-from __future__ import annotations
-
 import configparser
 import os
 import socket

@@ -1,7 +1,5 @@
 """Before it has its ledger, an agent detects a copied data directory, and joins gossip without counting as up."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The API, the calls between peers and their encryption are real. Jobs and containers are fakes, and there are no sockets.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterable, Sequence
 from dataclasses import dataclass, field, replace

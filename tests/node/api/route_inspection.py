@@ -1,7 +1,5 @@
 """Find the names that a route's code uses."""
 
-from __future__ import annotations
-
 import ast
 
 

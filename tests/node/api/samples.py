@@ -1,7 +1,5 @@
 """Sample requests, fake services and response checks for API tests."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 
 import httpx

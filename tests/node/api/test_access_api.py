@@ -1,7 +1,5 @@
 """Tests for access control: tokens, nodes without a key, the RPC endpoint between nodes, and forwarded requests."""
 
-from __future__ import annotations
-
 import time
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for recommended resource requests."""
 
-from __future__ import annotations
-
 from node.api.jobs.advice import AdviceDocument, merge_and_advise
 
 MIB = 1 << 20

@@ -1,7 +1,5 @@
 """Tests that an agent starts without importing the API's routes, and loads them on the first request."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Test the generated requests and document types of the Python clients."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

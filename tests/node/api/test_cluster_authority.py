@@ -3,8 +3,6 @@
 The servers listen on loopback. The fixture `remote` makes both sides treat their connections as another machine's.
 """
 
-from __future__ import annotations
-
 import os
 import ssl
 import time

@@ -1,7 +1,5 @@
 """Tests that closing an API connection releases its resources."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for constraint expressions with &, | and parentheses, and for how nodes of earlier releases decode them."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for hold, release, requeue, cordon and drain over HTTP: permissions, routing to the right node, and errors."""
 
-from __future__ import annotations
-
 import pytest
 
 JOB = {"argv": ["true"]}

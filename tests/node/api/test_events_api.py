@@ -1,7 +1,5 @@
 """Tests for GET /v1/events: visibility per user, pagination and streaming."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 import pytest

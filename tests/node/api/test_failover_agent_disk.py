@@ -1,7 +1,5 @@
 """A failover agent has the name of a failed node but not its disk, so it never responds for that disk."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.api.tasks import log_transfer

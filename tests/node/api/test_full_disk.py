@@ -1,7 +1,5 @@
 """Tests for detecting a full disk, which the API reports as status 507 regardless of the source of the error."""
 
-from __future__ import annotations
-
 import errno
 import os
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that docs/reference/http-api.md documents every path, field and problem type."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

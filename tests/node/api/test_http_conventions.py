@@ -1,7 +1,5 @@
 """Tests for standard HTTP behaviour: ETags, compression, OPTIONS, redirects, body encodings and quoting in errors."""
 
-from __future__ import annotations
-
 import gzip
 import json
 

@@ -1,7 +1,5 @@
 """Tests that the HTTP/1.1 server parses requests strictly and responds in order."""
 
-from __future__ import annotations
-
 import shutil
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the image, account, directory and environment that admission gives to a command without an image."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.api.framework.auth import Authenticator

@@ -1,7 +1,5 @@
 """Tests for updating a job over HTTP: omitted fields, validation errors and ownership."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

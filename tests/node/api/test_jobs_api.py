@@ -2,8 +2,6 @@
 errors.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for the metrics and health endpoints, which need no token. Metrics are checked with Prometheus's own parser."""
 
-from __future__ import annotations
-
 from prometheus_client.openmetrics.parser import text_string_to_metric_families as openmetrics
 from prometheus_client.parser import text_string_to_metric_families as prometheus
 

@@ -1,7 +1,5 @@
 """Tests for the node, image and log routes."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

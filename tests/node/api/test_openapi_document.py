@@ -1,7 +1,5 @@
 """Tests that the OpenAPI document describes every route."""
 
-from __future__ import annotations
-
 from node.api.app import ROUTES
 
 

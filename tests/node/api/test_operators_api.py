@@ -1,7 +1,5 @@
 """Tests for the queue, usage and settings routes, dry runs and idempotency keys."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.home.usage import UsageRow, UsageTotals

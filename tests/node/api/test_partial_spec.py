@@ -1,7 +1,5 @@
 """Tests that a new service version inherits every field that its request omits."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

@@ -1,7 +1,5 @@
 """Test the addresses of instances on nodes without containers."""
 
-from __future__ import annotations
-
 from tests.node.api.samples import serving_node
 
 PLAIN = (("runtime", "process"),)

@@ -1,7 +1,5 @@
 """No route ignores a query parameter that it accepts. The tests iterate over the route table."""
 
-from __future__ import annotations
-
 import inspect
 import re
 import sys

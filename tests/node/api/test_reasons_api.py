@@ -1,7 +1,5 @@
 """Tests that task reasons reveal the IDs of other users' jobs only to operators."""
 
-from __future__ import annotations
-
 from scheduler.model.condition import Condition, FrozenFor
 from scheduler.model.job import State
 

@@ -1,7 +1,5 @@
 """Each limit on requests in docs/reference/limits.md accepts its value and refuses the next one."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the `cache` parameter, which limits the calls that a polling client causes in a large cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.api.framework import rolling_cache

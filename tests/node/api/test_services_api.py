@@ -1,7 +1,5 @@
 """Tests for /v1/services when the controller or an instance's node does not respond."""
 
-from __future__ import annotations
-
 import trio
 import trio.testing
 

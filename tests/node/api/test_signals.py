@@ -1,7 +1,5 @@
 """Tests for parsing signal names and for which processes of a job receive a signal."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.api.tasks.signals import _name, _receivers

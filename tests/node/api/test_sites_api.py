@@ -1,7 +1,5 @@
 """Tests for /v1/sites. Users manage and see only their own sites, and reverse proxies can create sites for any user."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the measured use of tasks, which the executing node reports."""
 
-from __future__ import annotations
-
 from node.containers.runtime.protocol import Usage
 from node.driver.task_history import TaskHistory
 from scheduler.model.job import State

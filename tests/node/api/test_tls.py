@@ -3,8 +3,6 @@
 Users connect with HTTPS, while other nodes make their encrypted calls on the same port.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable
 from contextlib import AbstractContextManager, asynccontextmanager
 from functools import partial

@@ -1,7 +1,5 @@
 """Tests for token IDs, the list of used tokens, and immediate cluster-wide revocation."""
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 from unittest.mock import Mock

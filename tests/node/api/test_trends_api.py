@@ -1,7 +1,5 @@
 """Tests for load history, either of the cluster as the queried node recorded it, or of a single node."""
 
-from __future__ import annotations
-
 import time
 
 from node.driver.load_history import LoadHistory

@@ -1,7 +1,5 @@
 """Suspending users through the API, and the workloads that a token revocation reports."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a second agent on a host neither replaces nor removes the first agent's users' socket."""
 
-from __future__ import annotations
-
 import socket
 from functools import partial
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Damaged files are moved aside instead of deleted or overwritten, and queries delete nothing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for the accept loop: recovery from errors, the concurrency limit, and graceful shutdown."""
 
-from __future__ import annotations
-
 import errno
 import os
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Tests that the shared HTTP header parser is strict and stays fast on any input."""
 
-from __future__ import annotations
-
 import random
 import time
 

@@ -1,7 +1,5 @@
 """Tests for `KeyedLocks`: mutual exclusion per key, FIFO order, and cleanup of unused keys."""
 
-from __future__ import annotations
-
 from math import inf
 
 import trio

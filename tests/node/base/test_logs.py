@@ -1,7 +1,5 @@
 """Tests that the agent logs one line per event, whatever the event contains."""
 
-from __future__ import annotations
-
 import io
 import json
 import logging

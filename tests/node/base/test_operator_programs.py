@@ -1,7 +1,5 @@
 """The report of a program that the operator has configured."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for parsing and formatting CPU amounts, sizes and durations."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for parsing timestamps in every format of Slurm's manual pages, and for relative times in the past."""
 
-from __future__ import annotations
-
 from datetime import datetime
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that a long-lived UDP flow reaches a new backend after the conntrack entries of the old backend are deleted."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Fixtures for CLI tests: a fake agent with prepared responses."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Sample API responses about jobs, for tests of the commands."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Fixtures for tests of the commands that create or join a cluster."""
 
-from __future__ import annotations
-
 import pytest
 
 from fofoca.transport.agents import Agents, ApiResponse

@@ -1,7 +1,5 @@
 """Run the real plans of operations against a fake agent, so that tests of commands can see their requests."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qsl, unquote
 
 import msgspec

@@ -1,7 +1,5 @@
 """Sample API responses about services and sites, for tests of the commands."""
 
-from __future__ import annotations
-
 from typing import Any
 
 PATH = "/v1/services/web"

@@ -1,7 +1,5 @@
 """Tests for `fofoca job advise`: its text and JSON output, and `--apply`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for the files that `fofoca cluster backup` and `fofoca volume export` replace, and for the backup summary."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

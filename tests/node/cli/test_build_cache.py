@@ -1,7 +1,5 @@
 """A build mounts its cache only if the cache's node can run it."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.cli.image_build import Build, check_build

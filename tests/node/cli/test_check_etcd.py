@@ -1,7 +1,5 @@
 """Tests that `fofoca node check --config` checks the etcd that the agent would use."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

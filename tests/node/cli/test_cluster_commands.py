@@ -1,7 +1,5 @@
 """Tests for the output of `fofoca node ls`, `fofoca node members` and `fofoca image`."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

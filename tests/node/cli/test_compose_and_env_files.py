@@ -2,8 +2,6 @@
 tools' commands and options.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode
 from collections.abc import Callable
 from pathlib import Path

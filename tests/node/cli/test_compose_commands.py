@@ -1,7 +1,5 @@
 """`fofoca compose` plans a project before it changes anything, and touches only what belongs to the project."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

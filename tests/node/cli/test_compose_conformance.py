@@ -2,8 +2,6 @@
 tests/end_to_end/docker/reference.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -4,8 +4,6 @@
 honoured if adding it changes the translation of the file.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Volumes, nested keys and variables in Compose files are honoured, reported or refused, and never ignored."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """Tests for how the CLI chooses the cluster, the token and the CA file."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import click

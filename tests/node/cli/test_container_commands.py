@@ -1,7 +1,5 @@
 """Tests for the checks that `fofoca container` makes before it stops a container."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

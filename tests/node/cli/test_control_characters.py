@@ -1,7 +1,5 @@
 """Text from other users cannot control the terminal or forge a line, whichever command prints it."""
 
-from __future__ import annotations
-
 import io
 import sys
 from collections.abc import Callable

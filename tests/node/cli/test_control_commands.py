@@ -1,7 +1,5 @@
 """Tests for hold, release, requeue, cordon and drain, and for the options of submit that control when a job starts."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Tests for `fofoca job cp` into a task. An unreadable local file must not look like a successful copy."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 import threading

@@ -1,7 +1,5 @@
 """Tests for `fofoca job cp` from a task that sends a malicious tar stream."""
 
-from __future__ import annotations
-
 import io
 import os
 import tarfile

@@ -1,7 +1,5 @@
 """Tests for the CLI's entry point. An error prints one clear line, sets the right exit code, and shows no traceback."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for parsing the file and security options, and for their error messages."""
 
-from __future__ import annotations
-
 import base64
 import json
 from collections.abc import Callable

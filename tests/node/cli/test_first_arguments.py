@@ -1,7 +1,5 @@
 """Tests for a name or an image as the first argument, and for the command's start in a user's project."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Every object has the same verbs, other spellings lead to the same commands, and jobs can be named."""
 
-from __future__ import annotations
-
 import click
 import pytest
 

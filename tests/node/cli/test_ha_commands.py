@@ -1,7 +1,5 @@
 """Tests for the requests and output of `fofoca cluster`, `fofoca cluster enable-ha` and `fofoca cluster recover`."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

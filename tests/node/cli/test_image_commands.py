@@ -1,7 +1,5 @@
 """Tests for the output of `fofoca image`."""
 
-from __future__ import annotations
-
 import json
 import time
 from collections.abc import Callable

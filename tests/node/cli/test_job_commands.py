@@ -1,7 +1,5 @@
 """Tests for the requests, output and exit codes of submit, wait, job, jobs, explain and cancel."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

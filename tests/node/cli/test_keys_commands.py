@@ -1,7 +1,5 @@
 """Tests for the requests and output of `fofoca key`."""
 
-from __future__ import annotations
-
 import base64
 import time
 from collections.abc import Callable

@@ -3,8 +3,6 @@
 The ledger tests cover their effects.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for parsing the health check and signal options, and for their error messages."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

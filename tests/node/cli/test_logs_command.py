@@ -1,7 +1,5 @@
 """Tests for `fofoca logs`."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """An LXC configuration becomes options and warnings, and an unprivileged root gets the IDs that its container sees."""
 
-from __future__ import annotations
-
 import struct
 from pathlib import Path
 from tarfile import TarInfo

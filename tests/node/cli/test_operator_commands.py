@@ -1,7 +1,5 @@
 """Tests for the requests and output of queue, top, usage, settings, reserve and `submit --test-only`."""
 
-from __future__ import annotations
-
 import json
 import shlex
 import time

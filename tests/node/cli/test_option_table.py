@@ -1,7 +1,5 @@
 """Tests that the table of job options covers exactly the fields of a job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from functools import reduce
 

@@ -1,7 +1,5 @@
 """Tests for image uploads. A directory is converted to a tar, and a tar in any common compression is sent unchanged."""
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

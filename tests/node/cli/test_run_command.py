@@ -1,7 +1,5 @@
 """Tests for `fofoca run`, which exits with the job's exit code."""
 
-from __future__ import annotations
-
 import json
 import os
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Tests for `fofoca service`: waiting until a service is healthy, progress output, and options from a file."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

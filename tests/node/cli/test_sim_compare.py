@@ -1,7 +1,5 @@
 """`fofoca sim compare`, and the description of a cluster that it shares with the other `sim` commands."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

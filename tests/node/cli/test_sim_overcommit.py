@@ -1,7 +1,5 @@
 """`fofoca sim overcommit` recommends a ratio in its first sentence."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

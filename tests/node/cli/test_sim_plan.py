@@ -1,7 +1,5 @@
 """`fofoca sim plan` recommends the cheapest addition, and the simulator's commands agree about their inputs."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections import Counter

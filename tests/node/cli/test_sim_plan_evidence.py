@@ -1,7 +1,5 @@
 """`fofoca sim plan` starts from demand and capacity, and declines if its inputs do not explain the history."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The first screen of `fofoca sim plan` explains its options, and names what prevents the targets."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

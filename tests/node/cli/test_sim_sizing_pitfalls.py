@@ -1,7 +1,5 @@
 """`sim size` and `sim sweep` report the input that they ignore, and refuse to give a misleading answer."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """One recorded past and several futures: the changes, periods and headlines that the `sim` commands share."""
 
-from __future__ import annotations
-
 import csv
 import json
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """All `sim` commands give one verdict, which begins with the facts that could reverse the rest."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Tests for `fofoca sim world` and `fofoca sim gossip`, whose results depend only on the seed."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from typing import Any

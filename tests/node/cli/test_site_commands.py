@@ -1,7 +1,5 @@
 """Tests for the output and error messages of `fofoca site` and `fofoca app`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

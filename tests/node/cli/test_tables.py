@@ -1,7 +1,5 @@
 """Tests for table output to terminals and pipes."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.cli import output

@@ -1,7 +1,5 @@
 """Tests for detecting redirected input, and for reading it more than once."""
 
-from __future__ import annotations
-
 import os
 from contextlib import closing
 from pathlib import Path

@@ -1,7 +1,5 @@
 """On a terminal, lists have one line per row and fit its width. Pipes get the released columns."""
 
-from __future__ import annotations
-
 import os
 import select
 import subprocess

@@ -1,7 +1,5 @@
 """Test the warning for a `--time` without a unit, which means seconds here but minutes in Slurm."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.errors import InvalidValue

@@ -1,7 +1,5 @@
 """Tests for `fofoca token ls`, `create` and `revoke`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any

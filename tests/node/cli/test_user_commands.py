@@ -1,7 +1,5 @@
 """Tests for `fofoca user`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

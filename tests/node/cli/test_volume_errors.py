@@ -1,7 +1,5 @@
 """Tests for the errors of `fofoca volume ls`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

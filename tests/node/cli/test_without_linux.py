@@ -1,7 +1,5 @@
 """The commands work without Linux's own functions, and without `fork`."""
 
-from __future__ import annotations
-
 import multiprocessing
 import os
 

@@ -1,7 +1,5 @@
 """The real launcher and command server behave as a command that runs directly."""
 
-from __future__ import annotations
-
 import fcntl
 import os
 import shutil

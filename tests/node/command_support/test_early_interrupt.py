@@ -1,7 +1,5 @@
 """Ctrl-C while a command imports its modules prints no traceback."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for configuration parsing, its one-line error messages, and the generated reference documentation."""
 
-from __future__ import annotations
-
 import ast
 import stat
 from pathlib import Path

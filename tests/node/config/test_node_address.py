@@ -1,7 +1,5 @@
 """The default of `node.address` when the agent listens on all addresses."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.errors import InvalidConfig

@@ -1,7 +1,5 @@
 """The ledger contract, tested against every backend."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import AsyncIterator, Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The contract of `node.containers.runtime.protocol`, tested against every container runtime."""
 
-from __future__ import annotations
-
 import io
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Build a `HomeService` for tests."""
 
-from __future__ import annotations
-
 from typing import cast
 
 import trio

@@ -1,7 +1,5 @@
 """Data that a workload on any node needs stays usable: its secrets, its images and its archives."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

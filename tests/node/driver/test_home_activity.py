@@ -1,7 +1,5 @@
 """A job list in a large cluster calls only the nodes that can have a matching job."""
 
-from __future__ import annotations
-
 import time
 
 import trio

@@ -2,8 +2,6 @@
 jobs.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

@@ -1,7 +1,5 @@
 """Tests for the removal of a host and the handover of its ledger, with a real store and scheduler."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for the second copies of images that jobs, services and schedules need."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

@@ -3,8 +3,6 @@
 It stays bounded and tolerates restarts, gaps and clock jumps.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path

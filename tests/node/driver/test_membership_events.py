@@ -3,8 +3,6 @@
 Gossip runs in virtual time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from itertools import count

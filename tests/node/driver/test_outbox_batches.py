@@ -3,8 +3,6 @@
 Messages are ordered, batched and bounded, and undeliverable messages are dropped.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 
 import pytest

@@ -1,7 +1,5 @@
 """A service's pull policy decides whether a deployment follows a tag that has moved in a real registry."""
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import Any, cast
 

@@ -1,7 +1,5 @@
 """Tests for the read-only view of an unreachable home node's ledger."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.driver.recorded_homes import _restore

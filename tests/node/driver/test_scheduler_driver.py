@@ -3,8 +3,6 @@
 No failure may expose an effect that a restarted agent would have no record of.
 """
 
-from __future__ import annotations
-
 from typing import Any, cast
 
 import pytest

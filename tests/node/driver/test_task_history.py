@@ -1,7 +1,5 @@
 """Tests for the usage history that a node records for each container."""
 
-from __future__ import annotations
-
 from node.containers.runtime.protocol import Usage
 from node.driver.task_history import FINISHED_MAX, STEPS_MAX, TaskHistory
 

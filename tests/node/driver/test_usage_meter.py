@@ -1,7 +1,5 @@
 """Tests for measuring and reporting a node's resources and their usage."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """Archives are private, limited by a quota, expire, and survive the loss of a node."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """An upload is extracted once, and the cache deletes only layers that no task uses."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

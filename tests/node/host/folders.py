@@ -1,7 +1,5 @@
 """Import a local directory as an image, through the same code path as `fofoca image import`."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from pathlib import Path
 

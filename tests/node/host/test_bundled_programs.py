@@ -1,7 +1,5 @@
 """The package prefers its own programs, and a checkout uses the host's."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """A CDI file is never skipped silently."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

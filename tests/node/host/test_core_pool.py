@@ -1,7 +1,5 @@
 """Tests for assigning exclusive cores. They come from a single NUMA node if possible, and never have two owners."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Choose dedicated cores on a two-socket machine with hyperthreads."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that file system quotas, where available, limit the size of a user's volumes."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for writing small files on a full disk."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 

@@ -4,8 +4,6 @@ The check reports the iptables-legacy rules that containers need, its suggested 
 that a program owns. Other firewalls are tested in tests/end_to_end/test_host_environments.py.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A GPU keeps its holder, index, vendor and type while the host's CDI specs change."""
 
-from __future__ import annotations
-
 import json
 import os
 from pathlib import Path

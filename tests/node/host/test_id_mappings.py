@@ -3,8 +3,6 @@
 No id is mapped twice, and a user's own ids map to themselves.
 """
 
-from __future__ import annotations
-
 from itertools import pairwise
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for a host's resource inventory: measurement, cgroup limits, configured overrides and usage sampling."""
 
-from __future__ import annotations
-
 import statistics
 import time
 from pathlib import Path

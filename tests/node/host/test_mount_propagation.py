@@ -1,7 +1,5 @@
 """Staging the host's file system never changes the host's mounts, even if they are shared as under systemd."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Tests for the findings of `fofoca node check` on fake hosts, each of which is a directory tree."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from dataclasses import replace

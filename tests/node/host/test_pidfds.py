@@ -1,7 +1,5 @@
 """Tests for pidfds, with Python's built-in functions and without them, as in builds for older systems."""
 
-from __future__ import annotations
-
 import importlib
 import os
 import select

@@ -1,7 +1,5 @@
 """The privilege probe and its users under real restrictions, and the tool that applies Docker's."""
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for parsing /proc files that contain user-chosen names, which can have any encoding or be invalid text."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

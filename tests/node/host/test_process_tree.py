@@ -1,7 +1,5 @@
 """Tests for finding and killing real processes."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The contexts that Fofoca takes from a policy's files. tests/hosts/test_selinux.py tests their enforcement."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

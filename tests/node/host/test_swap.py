@@ -1,7 +1,5 @@
 """The host's swap counts as compressed only if the kernel would put the next pages into zram or zswap."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests that owners' uid ranges are disjoint, permanent and never reused."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

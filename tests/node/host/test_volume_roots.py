@@ -1,7 +1,5 @@
 """Tests for the syntax of volume roots, and for resolving directories below a root without escaping it."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A cluster of image stores for tests."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

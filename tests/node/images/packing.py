@@ -1,7 +1,5 @@
 """Helpers that build image archives for tests: layers, OCI layouts and the output of `docker save`."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import json

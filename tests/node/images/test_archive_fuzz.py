@@ -3,8 +3,6 @@
 Any input yields either a root file system or an `ArchiveError`, and nothing is written outside the root.
 """
 
-from __future__ import annotations
-
 import io
 import os
 import stat

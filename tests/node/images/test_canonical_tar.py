@@ -1,7 +1,5 @@
 """Tests for the canonical tar format: compatibility with other readers, round trips, and resuming at any offset."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import os

@@ -2,8 +2,6 @@
 behind.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import io

@@ -3,8 +3,6 @@
 Layers are applied according to the specification, or the whole image is rejected.
 """
 
-from __future__ import annotations
-
 import bz2
 import gzip
 import json

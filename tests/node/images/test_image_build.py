@@ -3,8 +3,6 @@
 A shell script replaces the real program.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Callable
 from contextlib import aclosing

@@ -3,8 +3,6 @@
 Image names propagate to every node, and fetched content is verified.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 from collections.abc import AsyncIterator

@@ -4,8 +4,6 @@ A node may delete unnamed images, and cached copies that another node stores. It
 image.
 """
 
-from __future__ import annotations
-
 import time
 from pathlib import Path
 

@@ -3,8 +3,6 @@
 The newest entry wins regardless of the order of arrival. A removal is stored as a tombstone entry.
 """
 
-from __future__ import annotations
-
 import time
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for resolving users, groups and paths in stacked images, as their container sees them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -2,8 +2,6 @@
 eviction.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import random

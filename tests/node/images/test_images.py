@@ -1,7 +1,5 @@
 """Tests for the image store: content digests, names, use counts, fetching from peers, and crash recovery."""
 
-from __future__ import annotations
-
 import errno
 import gzip
 import hashlib

@@ -3,8 +3,6 @@
 Any sequence of layers yields the root file system that the specification defines, or is rejected.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import tarfile

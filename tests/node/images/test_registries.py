@@ -1,7 +1,5 @@
 """Tests for pulling images from a real registry: access control, network faults, and one pull for the whole cluster."""
 
-from __future__ import annotations
-
 import base64
 import os
 import socket

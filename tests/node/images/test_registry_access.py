@@ -1,7 +1,5 @@
 """Tests for proxies, expiring tokens, credential helpers and the built-in hosts, against servers on loopback."""
 
-from __future__ import annotations
-
 import json
 import os
 import threading

@@ -1,7 +1,5 @@
 """Tests for parsing the WWW-Authenticate and Retry-After headers of registries and their proxies."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.http.outbound import retry_after_s

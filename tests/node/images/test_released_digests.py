@@ -3,8 +3,6 @@
 The first release (commit cec102d) computed the expected digests.
 """
 
-from __future__ import annotations
-
 import tarfile
 from collections.abc import AsyncIterator, Callable
 from pathlib import Path

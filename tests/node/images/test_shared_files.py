@@ -1,7 +1,5 @@
 """Images share identical files on disk and in transfers, without any change to their content or digests."""
 
-from __future__ import annotations
-
 import hashlib
 import random
 import tarfile

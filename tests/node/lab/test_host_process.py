@@ -1,7 +1,5 @@
 """The first process of a lab node restarts its agent on request."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """The comparison of host snapshots, and the limits that lab nodes take from the systemd unit."""
 
-from __future__ import annotations
-
 import resource
 from pathlib import Path
 

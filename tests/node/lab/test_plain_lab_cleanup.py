@@ -1,7 +1,5 @@
 """`lab down` ends every process of a lab without namespaces, where the kernel does not do that."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

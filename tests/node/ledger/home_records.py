@@ -1,7 +1,5 @@
 """Test helpers for home records that use an in-memory etcd."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

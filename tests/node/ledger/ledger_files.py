@@ -1,7 +1,5 @@
 """Read and damage ledger files."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.ledger.protocol import Content

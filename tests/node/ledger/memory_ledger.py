@@ -4,8 +4,6 @@ A commit becomes durable after `commit_delay_s` (virtual seconds under a mock cl
 middle of a commit.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import trio

@@ -1,7 +1,5 @@
 """Tests for online backups, restoring them, and repairing a damaged ledger without a backup."""
 
-from __future__ import annotations
-
 import random
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for ledger files that were damaged, lost or replaced. Either the damage is detected or no data is missing."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

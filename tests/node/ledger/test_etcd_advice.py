@@ -1,7 +1,5 @@
 """Tests for the etcd findings of `fofoca node check`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

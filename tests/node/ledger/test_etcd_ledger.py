@@ -2,8 +2,6 @@
 and an unreachable etcd.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping
 from contextlib import nullcontext

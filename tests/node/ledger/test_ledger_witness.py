@@ -1,7 +1,5 @@
 """Tests that the witness file detects an older, foreign or copied ledger, without false alarms."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the crash and failure behaviour of the in-memory ledger."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

@@ -1,7 +1,5 @@
 """Tests for migrating a home's record between its local file and etcd during commits, with a power loss at any step."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import Callable, Mapping
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests specific to the SQLite ledger: its lock, its schema, corruption, full disks and kill -9."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sqlite3

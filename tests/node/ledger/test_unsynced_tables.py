@@ -3,8 +3,6 @@
 A commit that changes only such tables skips the sync. Any other commit is synced, together with all earlier commits.
 """
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

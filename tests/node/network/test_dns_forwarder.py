@@ -1,7 +1,5 @@
 """The timing of DNS failover, in virtual time. tests/end_to_end/test_dns_forwarding.py uses real sockets."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for the DNS names of tasks, their visibility, and the minimal DNS implementation that serves them."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

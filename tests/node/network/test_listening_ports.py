@@ -1,7 +1,5 @@
 """Tests for explaining a refused connection from the kernel's socket tables."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

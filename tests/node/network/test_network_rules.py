@@ -3,8 +3,6 @@
 Every addition can be undone, and the host's own configuration is not modified.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import socket

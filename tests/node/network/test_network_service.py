@@ -4,8 +4,6 @@ Attachments are recorded before their rules are loaded, and no address or port i
 if they are not in the expected state.
 """
 
-from __future__ import annotations
-
 import threading
 from pathlib import Path
 

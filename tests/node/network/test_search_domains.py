@@ -1,7 +1,5 @@
 """Tests for a container's DNS search domains and for detecting the uplink's MTU."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The firewall separates an owner's projects by the rule in `segments.py`, with a linear number of elements."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

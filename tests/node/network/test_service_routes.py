@@ -1,7 +1,5 @@
 """Tests that the published ports and DNS names of a service reach its ready instances from any node."""
 
-from __future__ import annotations
-
 import shutil
 import struct
 import subprocess

@@ -1,7 +1,5 @@
 """Tests that a client that exceeds its fair share cannot block other clients."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from hypothesis import given

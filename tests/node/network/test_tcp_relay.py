@@ -1,7 +1,5 @@
 """Tests that a relayed TCP connection ends as the direct one would."""
 
-from __future__ import annotations
-
 import socket
 import struct
 

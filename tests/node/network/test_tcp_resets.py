@@ -1,7 +1,5 @@
 """A client that only waits for data gets a reset from the real kernel once its backend is declared dead."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An operation never leaves a container stopped or split, wherever its agent dies or its user cancels it."""
 
-from __future__ import annotations
-
 import itertools
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """A change has a deadline on its receiver's clock, and its errors state whether it may have been executed."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 import trio

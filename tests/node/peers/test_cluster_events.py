@@ -1,7 +1,5 @@
 """Tests that the cluster-wide event stream neither loses nor duplicates events, wherever a reader resumes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable
 from contextlib import aclosing

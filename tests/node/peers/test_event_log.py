@@ -1,7 +1,5 @@
 """Tests for a node's event log: persistence across agent restarts, retention limits and filtering."""
 
-from __future__ import annotations
-
 import random
 import sqlite3
 from functools import partial

@@ -2,8 +2,6 @@
 eventually.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 

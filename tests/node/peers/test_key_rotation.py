@@ -3,8 +3,6 @@
 All nodes apply key changes in the same order, and write each key to disk before they use it.
 """
 
-from __future__ import annotations
-
 import base64
 import stat
 from dataclasses import dataclass

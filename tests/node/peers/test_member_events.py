@@ -1,7 +1,5 @@
 """Tests for the events about membership changes."""
 
-from __future__ import annotations
-
 from cluster import Member, MemberChanged, Status
 from node.peers.events.member_events import MemberEvents
 from scheduler.model.notice import Notice

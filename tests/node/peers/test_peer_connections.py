@@ -1,7 +1,5 @@
 """Tests for the pool of connections between nodes: reuse, closing of broken connections, and limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

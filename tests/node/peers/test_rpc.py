@@ -1,7 +1,5 @@
 """Tests for RPC between nodes: encryption, replay protection, limits and error reporting."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests that only correctly signed tokens are accepted."""
 
-from __future__ import annotations
-
 import base64
 
 import msgspec

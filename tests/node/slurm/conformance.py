@@ -8,8 +8,6 @@ only if FOFOCA_TEST_SOURCES names a world-readable directory with checkouts of o
 results on the real Slurm are in reference/clients.json.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 import re

@@ -1,7 +1,5 @@
 """Run the compiled srun, and the Python srun behind it, without a container or an agent."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

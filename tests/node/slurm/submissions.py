@@ -1,7 +1,5 @@
 """Build batch job submissions for tests."""
 
-from __future__ import annotations
-
 import json
 
 from node.api.schema.job_schema import read_submission

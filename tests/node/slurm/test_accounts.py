@@ -1,7 +1,5 @@
 """sshare, sacctmgr and `scontrol update` show and change accounts, users and jobs in Slurm's syntax."""
 
-from __future__ import annotations
-
 import time
 from typing import Any
 

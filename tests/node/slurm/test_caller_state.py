@@ -1,7 +1,5 @@
 """Slurm's commands handle closed or full standard streams and a deleted working directory."""
 
-from __future__ import annotations
-
 import os
 import signal
 import socket

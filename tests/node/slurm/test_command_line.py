@@ -1,7 +1,5 @@
 """Tests of the parser that sbatch, srun and salloc share, and of the translation of #PBS and #BSUB lines."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.slurm.options.command_line import effective_options, parse_components

@@ -1,7 +1,5 @@
 """Crontab entries run with the variables, shell and escapes that cron and Slurm provide."""
 
-from __future__ import annotations
-
 import subprocess
 from types import SimpleNamespace
 

@@ -1,7 +1,5 @@
 """Every job filter option that squeue, sacct and scancel accept takes effect."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.errors import ApiProblem

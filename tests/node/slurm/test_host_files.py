@@ -1,7 +1,5 @@
 """Read host names from files in the formats that common editors save."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The import compares each key with its own default in Slurm."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.cli.slurm_import import import_warnings, remove_inactive_fields, site_settings

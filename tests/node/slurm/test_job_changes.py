@@ -1,7 +1,5 @@
 """`scontrol update` gives the same job as a submission with the new values."""
 
-from __future__ import annotations
-
 import json
 
 import msgspec

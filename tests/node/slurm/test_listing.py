@@ -1,7 +1,5 @@
 """squeue, sacct and sinfo turn API documents into the lines, columns and states that programs parse."""
 
-from __future__ import annotations
-
 import json
 import re
 import time

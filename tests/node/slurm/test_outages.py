@@ -3,8 +3,6 @@
 They never report a job that may still exist as gone.
 """
 
-from __future__ import annotations
-
 import json
 import socket
 import threading

@@ -3,8 +3,6 @@
 A step on several nodes consists of several launchers on this machine, and a relay on loopback.
 """
 
-from __future__ import annotations
-
 import shutil
 import signal
 import socket

@@ -1,7 +1,5 @@
 """The import of Slurm's power saving keeps every host that must not sleep."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.errors import InvalidValue

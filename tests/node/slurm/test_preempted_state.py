@@ -1,7 +1,5 @@
 """A preempted job that was submitted with --no-requeue is shown as in Slurm."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.slurm.job_listing import lines

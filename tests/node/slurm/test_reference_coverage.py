@@ -2,8 +2,6 @@
 them.
 """
 
-from __future__ import annotations
-
 import re
 
 from tests.node.slurm.conformance import CLIENT_RESULTS, read_questions

@@ -1,7 +1,5 @@
 """Test the conversion of `sbatch` options into a submission's request body."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from typing import Any

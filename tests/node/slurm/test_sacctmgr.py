@@ -1,7 +1,5 @@
 """Each word of sacctmgr has Slurm's meaning or is refused, and limits are reported with Slurm's reasons."""
 
-from __future__ import annotations
-
 import json
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Walk the option tables of sbatch, srun and salloc, and check that every option has its declared effect."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Iterator, Sequence
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Test the parsing and formatting of Slurm's syntax, as its man pages specify it."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Test the signals, streams and limits of a step. Each rule that C and Python both implement runs against both."""
 
-from __future__ import annotations
-
 import os
 import pty
 import re

@@ -1,7 +1,5 @@
 """Concurrent steps share a job by each node's free cores, GPUs and memory, and their usage is recorded."""
 
-from __future__ import annotations
-
 import sys
 from types import SimpleNamespace
 

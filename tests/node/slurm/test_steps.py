@@ -1,7 +1,5 @@
 """Test how a step's tasks are distributed over nodes, and compile and run the launcher that starts them inside jobs."""
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -1,7 +1,5 @@
 """Test the messages that Slurm's commands print about a submission, in the wording that tools parse."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

@@ -4,8 +4,6 @@ For example, PyTorch Lightning treats a script with SLURM_NTASKS as one of that 
 each.
 """
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

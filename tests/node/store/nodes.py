@@ -1,7 +1,5 @@
 """Stores on an in-memory network, with or without a real etcd."""
 
-from __future__ import annotations
-
 import math
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Key rotation, pruning and backups follow the declarations of the kinds."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster import KeyRing

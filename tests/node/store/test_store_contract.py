@@ -1,7 +1,5 @@
 """The contract of the store for cluster objects, with and without etcd."""
 
-from __future__ import annotations
-
 import sqlite3
 from contextlib import closing, suppress
 

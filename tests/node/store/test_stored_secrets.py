@@ -1,7 +1,5 @@
 """Stored secrets are replicated, private to their owner, and copied into the jobs that refer to them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

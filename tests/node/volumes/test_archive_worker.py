@@ -1,7 +1,5 @@
 """A volume's archive preserves its files, agrees with GNU tar, and cannot reach outside the volume."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """An imported volume goes to the node of its related volumes, but lost snapshots do not prevent the import."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.base.errors import Conflict

@@ -1,7 +1,5 @@
 """A service gets volumes for its image's VOLUME paths, shares volumes only on request, and keeps them together."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Users' volumes are created only by accepted requests, and a missing volume is never replaced by an empty one."""
 
-from __future__ import annotations
-
 import shutil
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

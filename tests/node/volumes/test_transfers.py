@@ -1,7 +1,5 @@
 """An interrupted import or move leaves nothing behind, and never loses the only copy of a volume."""
 
-from __future__ import annotations
-
 import os
 import tarfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests for the registry of users' volumes: persistence, conflict resolution that agrees on all nodes, and quotas."""
 
-from __future__ import annotations
-
 import time
 from itertools import permutations
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The size of a volume is the disk space of its files."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

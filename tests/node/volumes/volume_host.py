@@ -1,7 +1,5 @@
 """A host with users' volumes, and requests that mount them."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """A simulated cluster that preempts tasks by freezing them."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """A simulated cluster whose batch jobs receive a notice before preemption."""
 
-from __future__ import annotations
-
 from scheduler.model.actions import SignalContainer
 from scheduler.model.settings import Partition, PreemptMode
 from scheduler.model.spec.script import Script

@@ -1,7 +1,5 @@
 """A simulated cluster whose tasks have health checks."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.condition import Condition

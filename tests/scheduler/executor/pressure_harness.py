@@ -1,7 +1,5 @@
 """A harness that puts one node under resource pressure."""
 
-from __future__ import annotations
-
 import itertools
 
 from scheduler import Scheduler, SchedulerConfig

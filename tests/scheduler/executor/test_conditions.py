@@ -2,8 +2,6 @@
 job's policy.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -3,8 +3,6 @@
 Services migrate immediately. Batch tasks migrate at the deadline, if there is one. The drain survives agent restarts.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.events import Drain, SetAccepting

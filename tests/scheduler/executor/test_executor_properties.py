@@ -2,8 +2,6 @@
 homes.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import settings

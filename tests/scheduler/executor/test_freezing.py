@@ -1,7 +1,5 @@
 """Tests for preemption by freezing: which tasks are frozen, which jobs get their CPU, and when they resume."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import msgspec

@@ -1,7 +1,5 @@
 """A node's estimate of its headroom, and its defence against simultaneous placements."""
 
-from __future__ import annotations
-
 import random
 
 from msgspec.structs import replace

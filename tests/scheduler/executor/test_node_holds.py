@@ -1,7 +1,5 @@
 """Tests for a node's capacity holds for pending jobs, which can move between nodes a hundred times per second."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.executor.holds import NodeHolds

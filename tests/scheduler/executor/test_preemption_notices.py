@@ -1,7 +1,5 @@
 """A preempted batch script continues for its partition's notice, with the signals that Slurm 22.05 sends."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.actions import StopContainer

@@ -1,7 +1,5 @@
 """Tests for how often a node gossips its load. The total rate of all nodes does not grow with the cluster size."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

@@ -1,7 +1,5 @@
 """Tests for a task's health state: the start period, consecutive failures and consecutive successes."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """A node reports a task that reaches its process limit, and stops one that fills its root volume."""
 
-from __future__ import annotations
-
 from scheduler.executor.process_limits import REPEAT_S
 from scheduler.model.actions import StopContainer
 from scheduler.model.events import RootFilled, TaskUse

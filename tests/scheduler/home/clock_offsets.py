@@ -1,7 +1,5 @@
 """Compute clock offsets for tests of nodes with a wrong clock."""
 
-from __future__ import annotations
-
 from scheduler.executor.clock_check import ClockCheck
 from scheduler.model.report import Report
 from tests.scheduler.home.harness import CAPACITY

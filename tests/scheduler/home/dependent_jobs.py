@@ -1,7 +1,5 @@
 """Helpers for tests of job dependencies."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.job import JobSpec, State

@@ -1,7 +1,5 @@
 """A harness that drives one home node and dispatches its tasks."""
 
-from __future__ import annotations
-
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.core.records import TABLES
 from scheduler.model.actions import Outcome, Put, Send

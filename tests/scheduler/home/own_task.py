@@ -1,7 +1,5 @@
 """Build a home node that runs one of its own tasks."""
 
-from __future__ import annotations
-
 from scheduler.model.events import ResourcesMeasured
 from scheduler.model.job import Constraint, OnLost, Operator
 from scheduler.model.resources import Resources

@@ -1,7 +1,5 @@
 """Build jobs, and send requests to the home nodes of a simulated cluster."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.events import SubmitJob

@@ -2,8 +2,6 @@
 dependency does not exist.
 """
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler import Scheduler

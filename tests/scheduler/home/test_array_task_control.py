@@ -1,7 +1,5 @@
 """Model-based tests for cancelling, holding, releasing and requeueing individual tasks of an array."""
 
-from __future__ import annotations
-
 import random
 from itertools import pairwise
 

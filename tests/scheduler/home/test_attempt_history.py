@@ -1,7 +1,5 @@
 """Tests for the history of a task's recent attempts and for a job's last failure."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.home.history import ended_tasks

@@ -3,8 +3,6 @@
 The backlog is limited in count and size, reserves capacity for other users, and is counted incrementally.
 """
 
-from __future__ import annotations
-
 import sys
 from types import FrameType
 

@@ -3,8 +3,6 @@
 The list is accepted atomically, in one event. Otherwise the jobs behave as if they had been submitted individually.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import given

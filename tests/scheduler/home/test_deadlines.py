@@ -1,7 +1,5 @@
 """Tests that a job's tasks start only while they can finish by its deadline."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import pytest

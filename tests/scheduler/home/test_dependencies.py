@@ -1,7 +1,5 @@
 """Tests for each kind of job dependency, including across homes, restarts and history eviction."""
 
-from __future__ import annotations
-
 import itertools
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """A job can depend on one element of an array."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """Tests for the states, reasons and events of tasks whose host failed together with their home node."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.codec import encode

@@ -1,7 +1,5 @@
 """Arrays whose elements fail at random blame no node, and a repaired node is used again."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A gang with `retries` runs again as a whole after one of its tasks has failed."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.job import State

@@ -3,8 +3,6 @@
 There is no downtime if another node has capacity. A `single` service never has two running attempts.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

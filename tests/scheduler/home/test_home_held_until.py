@@ -1,7 +1,5 @@
 """Tests that a home that another node can take over grants leases only while it is certain to be the home."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler import Scheduler, SchedulerConfig

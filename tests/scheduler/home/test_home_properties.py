@@ -1,7 +1,5 @@
 """Tests that a home takes a task's result only from its newest attempt, for any sequence of responses from nodes."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from hypothesis import settings

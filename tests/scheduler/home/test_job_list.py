@@ -1,7 +1,5 @@
 """Tests for listing jobs: filters, pagination and the reported fields."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.events import CancelJob

@@ -1,7 +1,5 @@
 """The charged usage equals what the containers held over time, and all reports agree."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -3,8 +3,6 @@
 The updated job behaves as if it had been submitted with the new values.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

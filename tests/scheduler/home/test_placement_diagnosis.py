@@ -2,8 +2,6 @@
 node.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.job import Constraint

@@ -1,7 +1,5 @@
 """The backoff after refusals grows with the number of responses, not with the number of tasks in one."""
 
-from __future__ import annotations
-
 from scheduler.model.job import ArrayRange
 from scheduler.model.messages import Admit, Refused
 from scheduler.model.resources import Resources

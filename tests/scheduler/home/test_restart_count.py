@@ -1,7 +1,5 @@
 """A task's restart count includes only attempts that ran."""
 
-from __future__ import annotations
-
 from scheduler.model.events import RequeueJob, SetAccepting
 from tests.scheduler.cluster import Cluster
 

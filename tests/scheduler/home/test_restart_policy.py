@@ -1,7 +1,5 @@
 """Tests for what follows a task's exit: restart policies, backoff, and the stop and warning signals."""
 
-from __future__ import annotations
-
 from itertools import product
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests that state machines emit each notice once, in order and with its reason."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

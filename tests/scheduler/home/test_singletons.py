@@ -1,7 +1,5 @@
 """Tests for singletons: an owner's jobs with the same name run one at a time, in submission order, across all homes."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.events import CancelJob, SubmitJob, UpdateJob

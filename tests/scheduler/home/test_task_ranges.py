@@ -3,8 +3,6 @@
 Ranges need far fewer messages, but results and queue order are the same as for individually placed tasks.
 """
 
-from __future__ import annotations
-
 import random
 import tracemalloc
 from collections import Counter

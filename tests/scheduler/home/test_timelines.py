@@ -1,7 +1,5 @@
 """Tests that a job ID is never issued twice, and that nodes report on a job only to the ledger that issued its ID."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

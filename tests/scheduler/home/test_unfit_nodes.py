@@ -3,8 +3,6 @@
 The task goes to another node without counting toward the attempt limit, and the reason is reported.
 """
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """An update cannot give a job what its submission could not have."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -2,8 +2,6 @@
 capacity.
 """
 
-from __future__ import annotations
-
 import random
 
 import msgspec

@@ -1,7 +1,5 @@
 """Tests for summing many days of usage in steps."""
 
-from __future__ import annotations
-
 import random
 
 import msgspec

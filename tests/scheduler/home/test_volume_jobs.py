@@ -1,7 +1,5 @@
 """Jobs follow their user volume to another node."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

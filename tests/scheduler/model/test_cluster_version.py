@@ -1,7 +1,5 @@
 """The active cluster version as one node sees it."""
 
-from __future__ import annotations
-
 import pytest
 
 import fofoca

@@ -1,7 +1,5 @@
 """Tests for job IDs, which encode the home's number and a sequence number in an integer that every client can parse."""
 
-from __future__ import annotations
-
 from decimal import Decimal
 
 import msgspec

@@ -1,7 +1,5 @@
 """Layouts are compared with an exhaustive search."""
 
-from __future__ import annotations
-
 import random
 from itertools import combinations
 

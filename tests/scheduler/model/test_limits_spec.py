@@ -2,8 +2,6 @@
 excluded.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.errors import InvalidSpec

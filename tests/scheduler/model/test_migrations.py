@@ -1,7 +1,5 @@
 """Specs convert between the current form and that of earlier releases without loss, and only where they must."""
 
-from __future__ import annotations
-
 from base64 import b64decode
 from types import SimpleNamespace
 

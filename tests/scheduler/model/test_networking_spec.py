@@ -1,7 +1,5 @@
 """Tests for validating a job's network options, and for the node requirements that they imply."""
 
-from __future__ import annotations
-
 from typing import Any
 
 import msgspec

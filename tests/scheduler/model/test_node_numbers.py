@@ -1,7 +1,5 @@
 """Tests that node numbers are unique, small and stable, and that job IDs resolve to the right home."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

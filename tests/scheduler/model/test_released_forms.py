@@ -4,8 +4,6 @@ Each release's command line deploys a Compose file to a server that records the 
 then builds the spec that it would store.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """A script's `sizing` converts to and from the variables of release 0.8, and the scheduler reads no variable."""
 
-from __future__ import annotations
-
 import ast
 import json
 from pathlib import Path

@@ -2,8 +2,6 @@
 script.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.errors import InvalidSpec, Overloaded

@@ -3,8 +3,6 @@
 A node's free capacity is the free capacity in its newest report minus all claims. Placement never exceeds it.
 """
 
-from __future__ import annotations
-
 import msgspec
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """An operator's score function ranks the nodes that fit, and its failures never stop an agent's placement."""
 
-from __future__ import annotations
-
 import sys
 from math import nan
 from pathlib import Path

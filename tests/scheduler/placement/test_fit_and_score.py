@@ -1,7 +1,5 @@
 """Tests for resource arithmetic, the `fits` check and the placement scores."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Tests that placement prefers nodes that have the job's image but never waits for them."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

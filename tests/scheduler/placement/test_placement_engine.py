@@ -1,7 +1,5 @@
 """Tests that the placement engine returns the same nodes as a full scan, after any sequence of cluster changes."""
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """The nodes that a site prefers."""
 
-from __future__ import annotations
-
 from scheduler.model.report import Report, SiteLoad
 from scheduler.model.resources import Resources
 from scheduler.placement.node import Node

@@ -1,7 +1,5 @@
 """The preferences for headroom and against GPU nodes, in every kind of search."""
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Build node reports and cluster views for placement tests."""
 
-from __future__ import annotations
-
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources

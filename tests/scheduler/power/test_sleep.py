@@ -1,7 +1,5 @@
 """The decisions about sleeping hosts, on six schedulers with one core each. n1 is the home and never sleeps."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """A harness that drives a queue leader and its workers."""
 
-from __future__ import annotations
-
 from scheduler import Scheduler, SchedulerConfig
 from scheduler.model.actions import Outcome, Publish, Send, StartContainer
 from scheduler.model.codec import decode, encode

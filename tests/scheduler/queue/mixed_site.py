@@ -1,7 +1,5 @@
 """A site of complete schedulers with unequal nodes, on which jobs select their nodes in several ways."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from math import inf
 from random import Random

@@ -1,7 +1,5 @@
 """A simulated cluster and job shapes for tests of scheduling rules."""
 
-from __future__ import annotations
-
 import dataclasses
 from collections.abc import Callable
 

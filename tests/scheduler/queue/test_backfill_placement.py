@@ -1,7 +1,5 @@
 """A pending job changes the placement of other jobs only through its reservation."""
 
-from __future__ import annotations
-
 import random
 from math import inf
 

@@ -1,7 +1,5 @@
 """A job that needs nodes in an operator's reservation is planned for the end of that reservation."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

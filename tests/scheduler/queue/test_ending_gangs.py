@@ -1,7 +1,5 @@
 """Tests for which finishing gangs the queue leader waits for, and for how long."""
 
-from __future__ import annotations
-
 from scheduler.model.messages import GangMemberEnded
 from scheduler.queue.ending_gangs import TIMED_OUT_MAX, EndingGangs
 

@@ -1,7 +1,5 @@
 """A flexible gang gets its layout when it starts. Each node has four slots."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """The grace periods of the victims of several jobs run at the same time."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.actions import StopContainer

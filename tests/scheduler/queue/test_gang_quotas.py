@@ -1,7 +1,5 @@
 """User limits and licences apply to multi-node jobs."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.events import CancelJob, ResourcesMeasured

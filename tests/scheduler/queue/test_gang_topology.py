@@ -1,7 +1,5 @@
 """Gangs stay within racks or switches."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

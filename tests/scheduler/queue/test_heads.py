@@ -1,7 +1,5 @@
 """A waiting job affects only the resources that it could use."""
 
-from __future__ import annotations
-
 from math import inf
 from random import Random
 from typing import Any

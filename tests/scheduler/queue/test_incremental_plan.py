@@ -1,7 +1,5 @@
 """The incremental backfill plan gives the same starts as a plan that is rebuilt in every pass."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

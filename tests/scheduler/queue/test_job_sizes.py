@@ -1,7 +1,5 @@
 """Placement, limits and updates of jobs whose tasks get other amounts than the job's request."""
 
-from __future__ import annotations
-
 import dataclasses
 import itertools
 import random

@@ -1,7 +1,5 @@
 """Tests that the queue leader's licence count follows the homes' usage, including after a home restarts."""
 
-from __future__ import annotations
-
 from scheduler.model.events import MemberUp, SetSetting
 from scheduler.model.messages import QuotaUsage, SyncDone
 from scheduler.model.resources import Resources

@@ -2,8 +2,6 @@
 queue is long.
 """
 
-from __future__ import annotations
-
 import cProfile
 import random
 

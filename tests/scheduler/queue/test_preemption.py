@@ -2,8 +2,6 @@
 victims.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from math import inf
 

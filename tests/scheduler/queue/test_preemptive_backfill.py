@@ -1,7 +1,5 @@
 """A job behind a head that cannot preempt enough may preempt if it does not delay that head."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.settings import Account, Preemption, PreemptMode, Qos, User

@@ -3,8 +3,6 @@
 The tests cover the pitfalls found with models of the protocol.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.codec import encode

@@ -1,7 +1,5 @@
 """A task returns its node, its quotas and its licences together, when it has exited."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.events import CancelJob, GossipReceived

@@ -3,8 +3,6 @@
 The simulator's checkers (`sim/faults/rules.py`) verify each container start, so every `run` also asserts the rules.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The reasons that are shown for jobs behind a head."""
 
-from __future__ import annotations
-
 from tests.scheduler.queue.mixed_site import MixedSite, Submission, job
 
 

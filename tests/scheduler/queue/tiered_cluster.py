@@ -1,7 +1,5 @@
 """A simulated cluster with priority tiers, and jobs for preemption tests."""
 
-from __future__ import annotations
-
 import msgspec
 
 from scheduler.model.events import SetSetting

@@ -1,7 +1,5 @@
 """Random clusters, and an exact solver that visits every reachable placement. It shares no rule with the planner."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass

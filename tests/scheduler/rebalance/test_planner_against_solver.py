@@ -3,8 +3,6 @@
 Every plan is also legal at each step, and leaves nothing for a second plan.
 """
 
-from __future__ import annotations
-
 import random
 from itertools import count, islice
 

@@ -1,7 +1,5 @@
 """The rules of the planner that the random clusters of the exact solver do not have."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

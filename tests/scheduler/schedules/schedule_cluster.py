@@ -1,7 +1,5 @@
 """A simulated cluster that runs schedules."""
 
-from __future__ import annotations
-
 from dataclasses import replace as replace_plan
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for schedule times, which match systemd's timers in general and cron(8) across daylight saving changes."""
 
-from __future__ import annotations
-
 import itertools
 import random
 import re

@@ -1,7 +1,5 @@
 """Tests for schedules in a simulated cluster: at most one run per scheduled time, despite node and network failures."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A simulated cluster that runs services."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """An instance that must stay stopped is subtracted from the replicas once, also across a controller's failover."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

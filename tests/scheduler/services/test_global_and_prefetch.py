@@ -1,7 +1,5 @@
 """Global services follow the eligible nodes, and an old instance runs until its node has the new image."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

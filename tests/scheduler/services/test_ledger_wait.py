@@ -1,7 +1,5 @@
 """An instance that has exited waits briefly for its node to reach etcd again."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.events import ResourcesMeasured

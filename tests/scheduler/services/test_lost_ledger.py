@@ -1,7 +1,5 @@
 """A service keeps its running instance, and gets no second one, when the instance's home node loses its ledger."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

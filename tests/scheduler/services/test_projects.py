@@ -2,8 +2,6 @@
 are recognized.
 """
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.job import JobKind, JobSpec

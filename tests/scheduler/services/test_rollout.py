@@ -2,8 +2,6 @@
 its bound.
 """
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass, replace
 

@@ -1,7 +1,5 @@
 """Services and versions that compete for an address, a published port or a volume."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

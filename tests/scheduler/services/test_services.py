@@ -1,7 +1,5 @@
 """Tests for services in a simulated cluster: zero-downtime rollouts, rollbacks and controller failover."""
 
-from __future__ import annotations
-
 import random
 import re
 from typing import Any

@@ -1,7 +1,5 @@
 """Jobs and checks for tests of accounting limits."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from scheduler.model.resources import Resources

@@ -1,7 +1,5 @@
 """A sample job and rules for tests of users' bounds."""
 
-from __future__ import annotations
-
 from scheduler.core.clock import WallClock
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobSpec

@@ -1,7 +1,5 @@
 """QOS, associations, account trees, budgets and billing."""
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Tests for merging cluster settings between nodes, and for their effect on jobs, limits and licences."""
 
-from __future__ import annotations
-
 import copy
 import random
 

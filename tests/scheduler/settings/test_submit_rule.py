@@ -1,7 +1,5 @@
 """A submission rule sees a job's totals, and its changes keep the job's shape."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.job import JobSpec

@@ -1,7 +1,5 @@
 """A harness that drives a `SiteController`."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

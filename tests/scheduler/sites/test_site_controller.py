@@ -3,8 +3,6 @@
 A site starts once for any number of requests, sleeps when it is idle, and is marked broken if it keeps failing.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

@@ -3,8 +3,6 @@
 The latest claim of a reverse proxy wins, and otherwise the earliest claim of a user.
 """
 
-from __future__ import annotations
-
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.site import Site, SitePhase, SiteView

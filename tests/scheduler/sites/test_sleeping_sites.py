@@ -3,8 +3,6 @@
 Their capacity is released, and they are evicted when their memory is needed.
 """
 
-from __future__ import annotations
-
 import msgspec
 import pytest
 

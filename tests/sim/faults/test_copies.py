@@ -1,7 +1,5 @@
 """The planner of content copies under lost hosts, full disks, evictions and drains."""
 
-from __future__ import annotations
-
 import pytest
 
 from cluster.copies import CopyPlanner

@@ -1,7 +1,5 @@
 """An overloaded cluster slows down in proportion to its load, and neither repeats nor discards work."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

@@ -1,7 +1,5 @@
 """A soak run over many fault worlds saves one line per world and resumes where it stopped."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Break each guarantee on purpose and assert that a checker detects it. A checker that never fires proves nothing."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

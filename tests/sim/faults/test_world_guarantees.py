@@ -1,7 +1,5 @@
 """Run complete node state machines under faults in many seeded worlds. No world may violate a guarantee."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A world that violates a guarantee is shrunk to a few steps that still violate it."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Write leases exclude a second writer while messages are lost, duplicated and delayed, and membership is wrong."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -9,8 +9,6 @@ simulation checks these guarantees:
 - A planner reports only hosts that have stored the item.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from cluster.copies import COPIES, CopyPlanner, Goal

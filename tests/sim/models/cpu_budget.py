@@ -5,8 +5,6 @@ each one with time on a `Processor`. Hosts can share a processor, like the nodes
 profiles of real agents.
 """
 
-from __future__ import annotations
-
 import heapq
 from collections.abc import Hashable
 from dataclasses import dataclass, field

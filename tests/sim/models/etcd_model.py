@@ -5,8 +5,6 @@ quorum of running voters. A member that lacks its data or was removed exits. Two
 them is at its registered peer URL. The Raft log is reduced to its length.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 import msgspec

@@ -6,8 +6,6 @@
 The checkers of the fault simulation apply. The result is deterministic.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from scheduler.core.report_interval import busy_interval_s

@@ -12,8 +12,6 @@ owner.
 Temporary faults overlap freely. A permanent fault happens only while etcd has full redundancy.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable

@@ -9,8 +9,6 @@ The simulation checks these guarantees:
 - The replicas agree after they have exchanged their entries.
 """
 
-from __future__ import annotations
-
 import random
 from typing import NamedTuple
 

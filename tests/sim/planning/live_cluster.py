@@ -1,7 +1,5 @@
 """A simulated cluster that provides snapshots for what-if analysis."""
 
-from __future__ import annotations
-
 from math import inf
 
 import msgspec

@@ -1,7 +1,5 @@
 """The search for mixed fleets tries the same shares of the best single-type fleet with every other type."""
 
-from __future__ import annotations
-
 import sim
 from sim.planning.sizing import SHARES_TRIED
 

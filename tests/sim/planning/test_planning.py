@@ -1,7 +1,5 @@
 """Test cluster descriptions in TOML, targets, resampling, sizing and sweeps."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 

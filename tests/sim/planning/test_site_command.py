@@ -1,7 +1,5 @@
 """`fofoca sim site` predicts how single changes affect wait times, from a slurm.conf and a sacct dump."""
 
-from __future__ import annotations
-
 import json
 from datetime import UTC, datetime, timedelta
 from pathlib import Path

@@ -1,7 +1,5 @@
 """A live cluster's nodes are exported as a cluster file that replays can read."""
 
-from __future__ import annotations
-
 import json
 import threading
 from collections.abc import Iterator

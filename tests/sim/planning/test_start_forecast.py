@@ -1,7 +1,5 @@
 """Given the true run times, a forecast from the state of simulated agents predicts what those agents then do."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any

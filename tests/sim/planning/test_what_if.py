@@ -1,7 +1,5 @@
 """What-if analysis runs a live cluster's snapshot through the agents' state machines, with and without changes."""
 
-from __future__ import annotations
-
 import json
 from math import inf
 from pathlib import Path

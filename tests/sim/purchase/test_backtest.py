@@ -1,7 +1,5 @@
 """The intervals of a plan have their stated coverage, and never see the period that judges them."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Calibration learns from the first half of a trace, and growth scales a workload."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.planning.scenario import Scenario

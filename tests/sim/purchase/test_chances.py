@@ -1,7 +1,5 @@
 """Every purchase has a chance of success that comes from the measured errors, and the plan shows it first."""
 
-from __future__ import annotations
-
 import json
 import re
 from itertools import product

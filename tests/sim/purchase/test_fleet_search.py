@@ -1,7 +1,5 @@
 """The fleet search finds what an exhaustive search finds."""
 
-from __future__ import annotations
-
 from itertools import product
 from random import Random
 

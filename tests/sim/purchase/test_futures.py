@@ -1,7 +1,5 @@
 """The futures of a purchase plan preserve the patterns of its history, and add no artefacts."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """A plan for a live cluster leaves the services their resources."""
 
-from __future__ import annotations
-
 import pytest
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A plan starts from the record, and its cost follows the growth and the target."""
 
-from __future__ import annotations
-
 from heapq import heappop, heappush
 from random import Random
 

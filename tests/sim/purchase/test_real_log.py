@@ -1,7 +1,5 @@
 """The properties of a plan also hold on windows of a real log."""
 
-from __future__ import annotations
-
 import gzip
 
 import pytest

@@ -1,7 +1,5 @@
 """The report is a single self-contained page that escapes user-supplied text."""
 
-from __future__ import annotations
-
 import itertools
 import json
 import re

@@ -1,7 +1,5 @@
 """Check the result metrics on schedules that are small enough to compute by hand."""
 
-from __future__ import annotations
-
 import io
 
 import pytest

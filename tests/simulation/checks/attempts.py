@@ -1,7 +1,5 @@
 """Checks that every start and stop of a container has a cause, and that the right result is recorded."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Checks that connections between containers do not depend on agents or on etcd (guarantee 6)."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

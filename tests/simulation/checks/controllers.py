@@ -1,7 +1,5 @@
 """Checks of the containers that the controllers of services and schedules start."""
 
-from __future__ import annotations
-
 from collections import Counter
 from itertools import pairwise
 

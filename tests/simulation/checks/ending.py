@@ -1,7 +1,5 @@
 """End a simulation: heal the cluster, inspect all work, let it finish or remove it, and look for leaks."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 

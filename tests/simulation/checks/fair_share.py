@@ -1,7 +1,5 @@
 """Checks of the reported fair share against the hosts' containers and the manual's formula."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

@@ -1,7 +1,5 @@
 """Compare the containers of each gang with the submitted request. A node receives only the chosen layout."""
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 

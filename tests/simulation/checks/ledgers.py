@@ -1,7 +1,5 @@
 """Compare the memory of running agents with their real ledgers."""
 
-from __future__ import annotations
-
 import trio
 
 from scheduler.core.records import JOBS, TASKS, Rows

@@ -4,8 +4,6 @@ The model applies the manual's rules itself. It does not read the specs that the
 have changed those.
 """
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections import Counter, defaultdict

@@ -1,7 +1,5 @@
 """Checks of placement policies, affinity and topology. Their workload submits one job at a time."""
 
-from __future__ import annotations
-
 from collections import Counter
 
 from tests.simulation.checks.model import REACTION_S, START_S, Job, Snapshot

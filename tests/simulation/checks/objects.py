@@ -1,7 +1,5 @@
 """Checks of stored objects, the operator's policy and projects against the requests that changed them."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from itertools import combinations

@@ -1,7 +1,5 @@
 """Checks of where and when containers ran. They share no logic with the scheduler."""
 
-from __future__ import annotations
-
 import re
 from collections import Counter, defaultdict
 from itertools import pairwise

@@ -1,7 +1,5 @@
 """Checks of the hosts that a plan has added as sleepers."""
 
-from __future__ import annotations
-
 from tests.simulation.checks.registry import Evidence, check, verdict
 from tests.simulation.workload.sleepers import BOOT_S, MACHINE, STOP_S, WAKING
 

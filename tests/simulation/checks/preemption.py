@@ -1,7 +1,5 @@
 """Checks of the victims, the times and the effects of preemption."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Checks of eligibility, limits, queue order and backfill against the model of a purposeful workload."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Hashable, Iterator
 from functools import lru_cache

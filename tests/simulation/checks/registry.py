@@ -1,7 +1,5 @@
 """The list of checks that examine a finished simulation, and the evidence that they receive."""
 
-from __future__ import annotations
-
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator

@@ -1,7 +1,5 @@
 """Checks of the agents' health, and of responses against permissions and the real state of the hosts."""
 
-from __future__ import annotations
-
 from scheduler.model.job import State
 from sim.checks.guarantees import job_id_errors, result_errors
 from tests.simulation.checks.model import end_of

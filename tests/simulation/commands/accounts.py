@@ -1,7 +1,5 @@
 """The account database that all simulated hosts share."""
 
-from __future__ import annotations
-
 import grp
 import pwd
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Send and record API requests in tests of simulated commands."""
 
-from __future__ import annotations
-
 from node.api.framework.routes import Route
 from node.containers.runtime.steps import JobStep, TaskSteps
 from tests.simulation.cluster import IMAGE

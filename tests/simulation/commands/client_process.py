@@ -1,7 +1,5 @@
 """Run the real commands inside the test's process, as if each had its own."""
 
-from __future__ import annotations
-
 import os
 import pkgutil
 import pwd

@@ -4,8 +4,6 @@ trio runs in guest mode, and advances only while the blocking code waits. There 
 gives one trace.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator

@@ -13,8 +13,6 @@ the default image is busybox. Commands that send requests from several threads (
 transfers), commands that manage the local host (`agent`, `cluster create`, `lab`) and the executor need a lab.
 """
 
-from __future__ import annotations
-
 import inspect
 import pwd
 import shlex

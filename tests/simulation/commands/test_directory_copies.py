@@ -1,7 +1,5 @@
 """Jobs that run in a copy of the directory, and the advice for commands that cannot run as typed."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import zipfile

@@ -1,7 +1,5 @@
 """The job history and sacct record when each task became eligible, and its earlier attempts."""
 
-from __future__ import annotations
-
 import csv
 from datetime import datetime
 

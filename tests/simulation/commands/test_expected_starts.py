@@ -1,7 +1,5 @@
 """Agents forecast start times on demand, and serve only those that are still valid."""
 
-from __future__ import annotations
-
 import pytest
 
 from fofoca.errors import ApiProblem

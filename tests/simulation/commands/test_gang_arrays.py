@@ -1,7 +1,5 @@
 """Commands that select an element of an array of gangs reach all its ranks."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.agent.data_directory import DataDirectory

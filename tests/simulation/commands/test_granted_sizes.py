@@ -1,7 +1,5 @@
 """The container, the limits, the charge and every report agree on what a job got, however it stated its size."""
 
-from __future__ import annotations
-
 import csv
 import json
 import os

@@ -1,7 +1,5 @@
 """The job history and the output of sacct give the simulator the same jobs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

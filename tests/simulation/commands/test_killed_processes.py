@@ -1,7 +1,5 @@
 """A task that survives the OOM kill of one of its processes is reported, and stopped only if it has requested that."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import HostSpec

@@ -1,7 +1,5 @@
 """`--retry-memory` runs a task that ran out of memory again with more, within its owner's limits."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.containers.runtime.protocol import Exit

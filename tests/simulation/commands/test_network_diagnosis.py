@@ -1,7 +1,5 @@
 """`fofoca cluster` and `fofoca events` show which part of the network has failed."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import with_shell
 

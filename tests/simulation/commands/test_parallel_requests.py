@@ -1,7 +1,5 @@
 """The layouts that parallel jobs get through sbatch, `fofoca submit` and the Python client."""
 
-from __future__ import annotations
-
 import csv
 
 from tests.simulation.cluster import HostSpec

@@ -1,7 +1,5 @@
 """The list of problems in `fofoca cluster`, the API and the metrics, and the messages about it."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """A Compose file can state how its services are operated, and schedules and logs follow a project's services."""
 
-from __future__ import annotations
-
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest

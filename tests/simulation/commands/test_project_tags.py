@@ -1,7 +1,5 @@
 """A deployment resolves each registry tag once, and an unreachable registry changes no service's image."""
 
-from __future__ import annotations
-
 from functools import partial
 from unittest.mock import AsyncMock, Mock, patch
 

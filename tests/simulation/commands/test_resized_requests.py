@@ -1,7 +1,5 @@
 """A request has the same effects whether it was submitted, updated or rerun, and whatever the job's variables are."""
 
-from __future__ import annotations
-
 import random
 from pathlib import Path
 from typing import Any

@@ -1,7 +1,5 @@
 """A job that lists several partitions starts in whichever can run it first, under that partition's terms."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 

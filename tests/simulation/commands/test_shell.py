@@ -1,7 +1,5 @@
 """The commands and the Python client work against simulated agents."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import IMAGE, HostSpec

@@ -4,8 +4,6 @@ layouts/requests.tsv has generated requests for the site in layouts/site.conf. E
 while jobs with `-t600` occupied the resources in `OCCUPIED`.
 """
 
-from __future__ import annotations
-
 import csv
 from pathlib import Path
 

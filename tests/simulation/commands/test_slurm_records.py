@@ -1,7 +1,5 @@
 """The Slurm commands print what was configured, requested and recorded."""
 
-from __future__ import annotations
-
 import json
 import re
 

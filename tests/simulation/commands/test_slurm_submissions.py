@@ -1,7 +1,5 @@
 """Heterogeneous jobs, deadlines, foreign directives and Slurm's grammar, from sbatch to the listings."""
 
-from __future__ import annotations
-
 from node.host.slurm_commands import SLURM_COMMANDS
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell

@@ -1,7 +1,5 @@
 """Blocking connections from the commands and the Python client to simulated agents."""
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

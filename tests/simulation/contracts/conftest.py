@@ -1,7 +1,5 @@
 """Run one test on the real part and on its substitute."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

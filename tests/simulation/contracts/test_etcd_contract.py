@@ -1,7 +1,5 @@
 """The simulated etcd behaves like the real one. tests/node/contract also runs the ledger's contract on both."""
 
-from __future__ import annotations
-
 import random
 from contextlib import ExitStack, suppress
 

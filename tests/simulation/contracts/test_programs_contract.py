@@ -1,7 +1,5 @@
 """The substitutes for restic, Caddy and the volume archiver behave like the real programs."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import sys

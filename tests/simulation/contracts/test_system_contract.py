@@ -1,7 +1,5 @@
 """Simulated sockets, threads and storage behave like the real ones."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """A task waits for files that may be on absent hosts, and fails only if they are gone."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.agent.data_directory import DataDirectory

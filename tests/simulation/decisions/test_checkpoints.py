@@ -1,7 +1,5 @@
 """`--checkpoint-every` and `--resume` on simulated agents. The tests write the tasks' files."""
 
-from __future__ import annotations
-
 import os
 import random
 from pathlib import Path

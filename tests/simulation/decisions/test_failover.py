@@ -1,7 +1,5 @@
 """Work continues when hosts fail, stay off or are removed, and errors name the unreachable nodes."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

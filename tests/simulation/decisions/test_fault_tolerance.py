@@ -1,7 +1,5 @@
 """Test each row of the manual's table of failures, with and without high availability."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Whole agents place tasks by the memory that nodes really have, and by the peaks of evicted tasks."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually

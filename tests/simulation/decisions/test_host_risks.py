@@ -1,7 +1,5 @@
 """A drain that takes a service down needs consent, and so does the removal of a host that may still write."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.sites.rendezvous import controller_of

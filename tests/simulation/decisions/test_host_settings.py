@@ -1,7 +1,5 @@
 """Host volumes, the gateway and the catalogue as cluster settings, and the program that creates homes."""
 
-from __future__ import annotations
-
 import dataclasses
 import shutil
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tasks wait for a host volume that is unavailable, and sites avoid a host that does not share `homes`."""
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

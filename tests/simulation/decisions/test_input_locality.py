@@ -1,7 +1,5 @@
 """A Python call prefers the node that has produced its inputs."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 

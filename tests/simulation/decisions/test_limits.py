@@ -1,7 +1,5 @@
 """Budgets and limits apply to a user's jobs as a whole, at any home node."""
 
-from __future__ import annotations
-
 import pytest
 
 from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT

@@ -1,7 +1,5 @@
 """On an overcommitted node, batch tasks yield to services, and evicted tasks wait for headroom without starving."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """A node that was declared failed returns with an attempt that has been replaced."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.containers.runtime.protocol import Exit

@@ -1,7 +1,5 @@
 """Agents load the placement policy of their configuration, and survive its failures."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Services and affinity rules behave the same with and without a pending job."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 

@@ -1,7 +1,5 @@
 """Dependencies, holds, licences, preemption, admission and accounting work across home nodes."""
 
-from __future__ import annotations
-
 from itertools import pairwise
 from typing import Any
 

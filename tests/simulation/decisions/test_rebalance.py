@@ -1,7 +1,5 @@
 """`fofoca cluster rebalance` on unequal hosts, judged by the containers that really ran."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 

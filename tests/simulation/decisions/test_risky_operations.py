@@ -1,7 +1,5 @@
 """Risky operations ask on a terminal, and are refused in scripts unless these pass the risk's option."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """Send every request as every role, and check that the permissions match docs/reference/http-api.md exactly."""
 
-from __future__ import annotations
-
 import json
 import re
 from dataclasses import dataclass

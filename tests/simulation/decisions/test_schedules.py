@@ -1,7 +1,5 @@
 """Test schedules: the interface that programs rely on, and failover of their controller."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.cluster import HostSpec

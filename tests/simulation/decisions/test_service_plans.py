@@ -1,7 +1,5 @@
 """`fofoca sim plan` places the replicas of deployed services by their rules and by the overcommit ratios."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.simulation.cluster import HostSpec

@@ -1,7 +1,5 @@
 """With default options, no two containers of a site write its home at once, whichever nodes control the site."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import count
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Sites reserve their peaks, and move when their node is short of memory or an operator rebalances."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import HostSpec, Run
 from tests.simulation.commands.shell import Shell, with_shell
 

@@ -1,7 +1,5 @@
 """An imported Slurm site's rules hold for local accounts, and its reports count what their jobs held."""
 
-from __future__ import annotations
-
 import re
 
 from tests.simulation.cluster import HostSpec

@@ -1,7 +1,5 @@
 """A site with a single writer never has two containers, and its replacement finishes the open requests."""
 
-from __future__ import annotations
-
 import math
 from itertools import pairwise
 

@@ -1,7 +1,5 @@
 """The operator's submission rule covers every way to submit or update a job, and limits apply after it."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """Stopped system containers count when the next one is placed."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

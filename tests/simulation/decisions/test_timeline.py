@@ -1,7 +1,5 @@
 """The timeline has the past, running and planned tasks of all home nodes, as far as the caller may see them."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import Any
 

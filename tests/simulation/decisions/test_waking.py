@@ -1,7 +1,5 @@
 """Work that needs sleeping hosts, as users submit it."""
 
-from __future__ import annotations
-
 import pytest
 
 from sim.planning.cluster import read_cluster

@@ -1,7 +1,5 @@
 """Virtual time, and the substitute for worker threads."""
 
-from __future__ import annotations
-
 import itertools
 import math
 from collections.abc import Callable

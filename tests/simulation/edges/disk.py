@@ -4,8 +4,6 @@ The model is that of ext4. A file's content is durable after an fsync or after t
 durable in order, with the next sync of any file. SQLite syncs in C, so `Database` follows its statements instead.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import random

@@ -3,8 +3,6 @@
 A cluster has one copy of its data. A member serves requests while it reaches a leader that reaches a majority.
 """
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """The data of a simulated etcd: keys with revisions, transactions and leases, in the form of etcd's JSON gateway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 from typing import Any, NamedTuple
 

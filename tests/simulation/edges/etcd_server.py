@@ -1,7 +1,5 @@
 """The process of a simulated etcd member, and the connections that the agent's real client makes to it."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping
 from functools import lru_cache

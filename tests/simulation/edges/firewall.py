@@ -3,8 +3,6 @@
 The sets outlive the agent, as the kernel's do. `tests/end_to_end/test_address_reuse.py` tests the real rules.
 """
 
-from __future__ import annotations
-
 import itertools
 import re
 from collections import deque

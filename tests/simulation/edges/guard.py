@@ -1,7 +1,5 @@
 """An audit hook that keeps simulated agents away from the real host, and reports their file operations to the disk."""
 
-from __future__ import annotations
-
 import os
 import sys
 from functools import cache

@@ -1,7 +1,5 @@
 """An HTTP client on the simulated network. It costs a fraction of the CPU time of httpx's own transport."""
 
-from __future__ import annotations
-
 import h11
 import httpx
 import trio

@@ -1,7 +1,5 @@
 """Replace objects wherever the agent refers to them, and restore them afterwards."""
 
-from __future__ import annotations
-
 import pkgutil
 import sys
 from collections.abc import Iterator, Mapping

@@ -1,7 +1,5 @@
 """Collect the log lines of all simulated agents."""
 
-from __future__ import annotations
-
 import logging
 import traceback
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The network between simulated hosts: latency, partitions, lost datagrams and reset connections."""
 
-from __future__ import annotations
-
 import hashlib
 import itertools
 import random

@@ -1,7 +1,5 @@
 """The operator's programs that switch simulated hosts off and on."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

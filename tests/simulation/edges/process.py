@@ -1,7 +1,5 @@
 """A simulated process: the trio tasks of one run of an agent, and the resources that the kernel holds for them."""
 
-from __future__ import annotations
-
 import math
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator

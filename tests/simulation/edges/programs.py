@@ -1,7 +1,5 @@
 """Substitutes for restic, for Caddy, for exec sessions, and for the programs that copy volumes."""
 
-from __future__ import annotations
-
 import hashlib
 import io
 import secrets

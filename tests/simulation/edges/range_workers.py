@@ -1,7 +1,5 @@
 """The workers of ranges, which follow the file protocol of supervise_range.c (see range_directory.py)."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress

@@ -9,8 +9,6 @@ limit. These additional commands run until they are stopped:
     wakes S     uses no CPU time for its first S seconds
 """
 
-from __future__ import annotations
-
 import math
 import os
 from collections.abc import Mapping, Sequence

@@ -3,8 +3,6 @@
 Send buffers are unlimited. Unix sockets can listen, but nothing connects to them.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import socket

@@ -1,7 +1,5 @@
 """Compute a forecast of start times in the agent's process, because a child cannot run in virtual time."""
 
-from __future__ import annotations
-
 import msgspec
 import trio
 

@@ -3,8 +3,6 @@
 If the agent gains another way to reach the real host, `guard.py` reports it. Add its substitute here.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import random

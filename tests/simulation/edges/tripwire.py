@@ -1,7 +1,5 @@
 """Interrupt an agent in the middle of its work, at a chosen commit, sync or call."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The workloads by name, and the seeds of each that every test run includes."""
 
-from __future__ import annotations
-
 import dataclasses
 
 from msgspec.structs import replace

@@ -1,7 +1,5 @@
 """Workloads for the routes to services, which must outlast agents and must never lead to another container."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.purposeful.script import Script

@@ -1,7 +1,5 @@
 """Workloads for the controllers of services and schedules."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.purposeful.script import Script, from_now

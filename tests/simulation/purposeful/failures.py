@@ -1,7 +1,5 @@
 """Workloads whose tasks and changes are hit by failures."""
 
-from __future__ import annotations
-
 from tests.simulation.edges.tripwire import STEPS, SYNC
 from tests.simulation.purposeful.script import GIB, LEADER, Script
 from tests.simulation.workload.faults import BROKEN_NODE, FROZEN_AGENT, POWER_CUT

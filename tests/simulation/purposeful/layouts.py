@@ -1,7 +1,5 @@
 """A workload of gangs whose layouts the scheduler chooses."""
 
-from __future__ import annotations
-
 from tests.simulation.purposeful.script import LEADER, Script
 from tests.simulation.workload.faults import POWER_CUT
 

@@ -1,7 +1,5 @@
 """A workload whose jobs and services need sleeping hosts."""
 
-from __future__ import annotations
-
 from tests.simulation.purposeful.script import GIB, Script
 
 

@@ -1,7 +1,5 @@
 """Workloads for preemption and worker pools."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.purposeful.script import GIB, Script

@@ -1,7 +1,5 @@
 """Workloads in which jobs compete for capacity."""
 
-from __future__ import annotations
-
 from msgspec.structs import replace
 
 from tests.simulation.purposeful.script import GIB, LEADER, Script, from_now

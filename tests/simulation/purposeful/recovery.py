@@ -1,7 +1,5 @@
 """A workload that puts each rule of the queue under pressure after an agent has lost its memory."""
 
-from __future__ import annotations
-
 from tests.simulation.purposeful.script import LEADER, Script, from_now
 
 HOME = "n2"

@@ -1,7 +1,5 @@
 """Workloads with ample capacity, in which only limits, conditions and permissions hold jobs back."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from tests.simulation.purposeful.script import GIB, LEADER, Script, from_now

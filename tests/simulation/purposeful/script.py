@@ -1,7 +1,5 @@
 """The builder with which a purposeful workload writes its plan."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Perform the commands of a scenario: those of `fofoca` and Slurm, and those that act on hosts and containers."""
 
-from __future__ import annotations
-
 import json
 import random
 import re

@@ -1,7 +1,5 @@
 """Observe what happens to the containers of the simulated hosts, and compare it with a step's expectations."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Play a scenario, and judge each step by its own expectations and by the checks that apply to all steps."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Iterator

@@ -1,7 +1,5 @@
 """Read the scenarios in `tables/`. The README of the simulation describes their syntax."""
 
-from __future__ import annotations
-
 import re
 import tomllib
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Read everything that the API shows, and compare it with the containers that the hosts really run."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from typing import Any

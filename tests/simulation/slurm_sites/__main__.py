@@ -1,7 +1,5 @@
 """Compare Fofoca's schedules with those of real Slurm on three small sites."""
 
-from __future__ import annotations
-
 import argparse
 import sys
 

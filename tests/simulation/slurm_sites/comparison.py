@@ -1,7 +1,5 @@
 """Compare the schedules of simulated agents with the stored schedules of Slurm."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from tests.simulation.slurm_sites.inputs import capacities

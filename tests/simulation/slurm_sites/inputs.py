@@ -1,7 +1,5 @@
 """Convert a site and its jobs with the code of `fofoca slurm import` and `sbatch`."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from node.cli.slurm_import import site_settings

@@ -1,7 +1,5 @@
 """Measure schedules, and list the ways in which Fofoca's are worse than Slurm's."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from dataclasses import dataclass

@@ -3,8 +3,6 @@
 Each workload gets its own cluster on the loopback interface. This needs root and the packages that slurm.sh names.
 """
 
-from __future__ import annotations
-
 import csv
 import os
 import re

@@ -1,7 +1,5 @@
 """Run a recorded workload on the agents' scheduler state machines, which is much faster than running whole agents."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from math import inf
 

@@ -1,7 +1,5 @@
 """Run a recorded workload on whole simulated agents, through their HTTP API."""
 
-from __future__ import annotations
-
 from functools import partial
 from typing import Any
 

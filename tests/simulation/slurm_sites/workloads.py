@@ -1,7 +1,5 @@
 """The seeded workloads of three small sites, and the format of their schedules."""
 
-from __future__ import annotations
-
 import math
 import random
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Fill and inspect the job archive of a simulated cluster."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec

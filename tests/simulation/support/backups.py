@@ -1,7 +1,5 @@
 """Volumes and their backup repositories in a simulated cluster."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import IMAGE, HostSpec

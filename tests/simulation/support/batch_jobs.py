@@ -1,7 +1,5 @@
 """Submit and inspect batch jobs in a simulated cluster."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import IMAGE
 
 

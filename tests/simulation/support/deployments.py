@@ -1,7 +1,5 @@
 """Deploy projects to a simulated cluster."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import IMAGE

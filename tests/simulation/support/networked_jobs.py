@@ -1,7 +1,5 @@
 """Start a simulated cluster with container networking, and submit jobs to it."""
 
-from __future__ import annotations
-
 import trio
 
 from tests.simulation.cluster import IMAGE

@@ -1,7 +1,5 @@
 """The kinds of object that users create and remove, and a record of what the responses to these changes guarantee."""
 
-from __future__ import annotations
-
 import hashlib
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """Requests and specifications for simulated workloads with volumes and secrets."""
 
-from __future__ import annotations
-
 import trio
 
 from scheduler.model.risk import RiskCode

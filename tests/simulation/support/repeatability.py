@@ -1,7 +1,5 @@
 """Compute the digest of a simulated run, to compare runs with the same seed."""
 
-from __future__ import annotations
-
 from tests.simulation.cluster import simulate
 from tests.simulation.control_plane import ControlPlaneTest
 

@@ -1,7 +1,5 @@
 """Count the messages between simulated agents."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

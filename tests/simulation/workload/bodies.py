@@ -1,7 +1,5 @@
 """Generate the definitions of jobs, services and projects from the option table."""
 
-from __future__ import annotations
-
 import copy
 import json
 import re

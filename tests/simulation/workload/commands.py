@@ -1,7 +1,5 @@
 """Print a plan as `fofoca` commands. A step that the command line cannot express is printed as a comment."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Inject the faults of a plan. Each function causes one kind of fault, and returns when it has ended."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Sequence
 from functools import partial

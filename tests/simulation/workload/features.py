@@ -4,8 +4,6 @@ A group only makes related things appear together. Each seed also draws from the
 settings, so a new one is used without being listed here.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

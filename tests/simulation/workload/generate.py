@@ -1,7 +1,5 @@
 """Generate the plan of a seed."""
 
-from __future__ import annotations
-
 import random
 import re
 from collections.abc import Iterator, Mapping, Sequence

@@ -1,7 +1,5 @@
 """The record of a simulation's requests, responses, faults and violations."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

@@ -1,7 +1,5 @@
 """The plan of one simulation: its hosts, thresholds, requests and faults. A plan is plain data, and can be stored."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Generate a request for any route, from its declared path, parameters and body."""
 
-from __future__ import annotations
-
 import re
 from collections import defaultdict
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Send requests to a simulated cluster, and record them for the checks."""
 
-from __future__ import annotations
-
 import dataclasses
 import json
 import random

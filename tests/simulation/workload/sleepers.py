@@ -4,8 +4,6 @@ Jobs can wake the sleepers of the workloads in `WAKING`. The checks of the other
 hosts, so their sleepers are cordoned, and nothing may switch them on.
 """
 
-from __future__ import annotations
-
 import time
 
 import trio

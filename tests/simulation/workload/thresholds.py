@@ -1,7 +1,5 @@
 """Vary the agents' configuration and lower their constants, so that a small workload takes the paths of a large one."""
 
-from __future__ import annotations
-
 import importlib
 import sys
 from collections.abc import Mapping

@@ -1,7 +1,5 @@
 """Generate JSON values from the types that the API declares."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Sequence
 from functools import cache

@@ -4,8 +4,6 @@ A key is the end of a field's path, and the longest matching key applies. For a 
 items or its keys. A field without an entry gets a value from its type and unit.
 """
 
-from __future__ import annotations
-
 import hashlib
 import io
 import tarfile

@@ -5,8 +5,6 @@
 The exit code is 0 if the failures are exactly those in `expected.py`, 1 if they are not, and 2 after a partial run.
 """
 
-from __future__ import annotations
-
 import argparse
 import os
 import signal

@@ -4,8 +4,6 @@ A valid reason is a corrected result, a reworded message, closed access to anoth
 internal code. Any other failure means that a released program breaks, so fix the product instead.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 

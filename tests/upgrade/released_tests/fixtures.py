@@ -3,8 +3,6 @@
 Never change an assertion here. A test whose result has changed belongs in `expected.py`.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """Update a released test's references to internal modules and names that have moved since its release."""
 
-from __future__ import annotations
-
 import ast
 import re
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Compare the outcomes of a release's tests with the expected differences."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Sequence
 from pathlib import Path

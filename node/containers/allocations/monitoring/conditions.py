@@ -4,8 +4,6 @@ The image exchange reports fetches, the health checker reports health, and the f
 changes are posted to the scheduler.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 import msgspec

@@ -4,8 +4,6 @@ Checking the free space takes microseconds, and is done more often as the disk f
 decides which task to stop.
 """
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping

@@ -5,8 +5,6 @@ the checks. This module provides the timing. At most CHECKS_AT_ONCE_MAX checks r
 for a slot does not count towards a check's time. Frozen containers are not checked.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 
 import trio

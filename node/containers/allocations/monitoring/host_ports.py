@@ -3,8 +3,6 @@
 The agent connects as root, which the firewall and the host's services trust.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 from node.host.durable_file import read_text_or_empty

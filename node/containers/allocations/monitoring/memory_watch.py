@@ -5,8 +5,6 @@ significantly or little memory is free. A limit on all containers together prote
 agent. `scheduler/executor/memory_guard.py` makes the decisions.
 """
 
-from __future__ import annotations
-
 import errno
 import time
 from collections.abc import Callable, Sequence

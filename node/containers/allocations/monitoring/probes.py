@@ -5,8 +5,6 @@ captured output is limited in size. scheduler/executor/task_health.py decides wh
 result.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import subprocess

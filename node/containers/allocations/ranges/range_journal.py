@@ -3,8 +3,6 @@
 Each task is reported exactly once: as finished, long-running, never started, or with an unknown outcome.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

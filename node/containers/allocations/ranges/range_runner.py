@@ -7,8 +7,6 @@ If a range fails before its tasks start, the tasks are returned to the scheduler
 own error when it is started individually.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace

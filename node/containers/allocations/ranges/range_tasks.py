@@ -4,8 +4,6 @@ Building a full spec for each task would cost more than running its command. The
 that both parts together equal the spec of a task that runs individually.
 """
 
-from __future__ import annotations
-
 from base64 import b64decode, b64encode
 from collections.abc import Iterator
 from dataclasses import replace

@@ -4,8 +4,6 @@ The runtime builds one template for the range. Each task has its own hostname, a
 exactly as if it had been started individually. These are prepared ahead of time, in one batch.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace

@@ -4,8 +4,6 @@ This module translates a job's requests into runtime settings, and generates the
 nodes. A request that is not allowed is rejected. This is rare, because placement takes the labels into account.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Mapping

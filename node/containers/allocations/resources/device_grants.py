@@ -4,8 +4,6 @@ This module turns requested amounts into device files, libraries and variables. 
 container starts until it exits.
 """
 
-from __future__ import annotations
-
 import itertools
 import os
 from collections.abc import Iterable, Iterator, Sequence

@@ -3,8 +3,6 @@
 The secret files exist from before a container starts until it exits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import replace
 

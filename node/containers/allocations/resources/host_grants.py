@@ -4,8 +4,6 @@ This module translates a job's `script`, `user` and the image `host` into contai
 account on this host differs from the account on the job's home node.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence

@@ -5,8 +5,6 @@ supported limits. Placement follows those labels, so a rejection here means that
 placed.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 from collections.abc import Iterator, Mapping

@@ -5,8 +5,6 @@ exited. The dedicated cores of a batch script are treated in the same way, excep
 other core is left. Changes are serialized by a lock.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import replace

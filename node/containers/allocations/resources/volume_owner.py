@@ -5,8 +5,6 @@ namespace instead maps the command's user to the owner of the mounted directory.
 range. Id 0 is never mapped, so no container can create a file that belongs to root.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import pwd

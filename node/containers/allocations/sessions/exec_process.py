@@ -1,7 +1,5 @@
 """Start and communicate with the holder processes of exec sessions (see node/containers/runtime/session_holder.py)."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Sequence

@@ -7,8 +7,6 @@ The only access rule here is that a session can be used only by the user who ope
 permissions.
 """
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress

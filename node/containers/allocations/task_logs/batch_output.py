@@ -8,8 +8,6 @@ A job's output is deleted as a whole, and only for the sake of a job that began 
 therefore displaces another, and neither do concurrent jobs. All methods block, and threads can share an instance.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

@@ -1,7 +1,5 @@
 """Extract a container's last lines of output, which often explain its exit. Control sequences are removed."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 

@@ -5,8 +5,6 @@ slows the command down instead. The command waits longer for the client that sub
 readers. Services do not wait for readers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from pathlib import Path

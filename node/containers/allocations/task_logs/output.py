@@ -14,8 +14,6 @@ low on space evicts more.
 atomically, so a reader finds either all of it or nothing.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

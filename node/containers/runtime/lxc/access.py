@@ -1,7 +1,5 @@
 """Find and enter the processes of LXC containers."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import replace
 from pathlib import Path

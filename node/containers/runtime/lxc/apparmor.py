@@ -7,8 +7,6 @@ The profiles (see apparmor.d(5)) include no other files, because those differ be
 just before it runs a container's init, so the profile does not block LXC's own mounts.
 """
 
-from __future__ import annotations
-
 import subprocess
 from pathlib import Path
 

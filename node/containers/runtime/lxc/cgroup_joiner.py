@@ -4,8 +4,6 @@ The mechanism is the preloaded library join.c, which has the details. This modul
 groups, and generates the supervisor's directives to create those groups.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 from collections.abc import Iterator

@@ -7,8 +7,6 @@ runtime instead sets them on the parent of LXC's group and verifies them. Only t
 LXC.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 

@@ -5,8 +5,6 @@ inspects the image, including the ELF program header (PT_INTERP). It only reads,
 image.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

@@ -3,8 +3,6 @@
 All calls block and are thread-safe. The resulting paths go into the LXC configuration (see config.py).
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import threading

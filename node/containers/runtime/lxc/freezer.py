@@ -1,7 +1,5 @@
 """Freeze LXC containers through their cgroups."""
 
-from __future__ import annotations
-
 import trio
 
 from node.containers.runtime.access import Freezer

@@ -4,8 +4,6 @@ The layer holds the launcher, the job's script, mount points for the host's dire
 differ from the host's.
 """
 
-from __future__ import annotations
-
 import os
 import shutil
 import stat

@@ -9,8 +9,6 @@ and installs the next job's script and limits. If a check fails, the container i
 Only the login profile is supported, because its mounts do not depend on the job's directories.
 """
 
-from __future__ import annotations
-
 import os
 from contextlib import suppress
 from dataclasses import replace

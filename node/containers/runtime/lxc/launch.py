@@ -1,7 +1,5 @@
 """Build the directives and the command with which a supervisor starts an LXC container."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Callable

@@ -4,8 +4,6 @@ This replaces the CDI hook `update-ldcache`, which runs ldconfig as root on the 
 if they replace LD_LIBRARY_PATH, or if they locate the driver with `ldconfig -p`.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import struct

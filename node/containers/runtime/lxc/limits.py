@@ -3,8 +3,6 @@
 The cgroup limits are applied by node/host/cgroups, on the parent of LXC's group.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import stat

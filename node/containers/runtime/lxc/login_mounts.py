@@ -7,8 +7,6 @@ host's later mounts and passes none back. A few private directories are mounted 
 symlink for each entry. A socket therefore stays reachable when its daemon restarts and recreates its directory.
 """
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """List the paths in /proc and /sys that are masked, so that they appear empty in containers."""
 
-from __future__ import annotations
-
 import os
 import stat
 import time

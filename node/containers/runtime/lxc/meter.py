@@ -1,7 +1,5 @@
 """Measure LXC containers through their cgroups."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from node.containers.runtime.lxc.parts import LxcParts

@@ -5,8 +5,6 @@ tmpfs, the tmpfs is overlaid on them. A missing working directory is added to th
 reads the image.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import msgspec

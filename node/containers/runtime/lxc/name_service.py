@@ -5,8 +5,6 @@ On the host's file system, the C library uses the host's name services, whose so
 The functions block, because the account database may be on a remote server.
 """
 
-from __future__ import annotations
-
 import grp
 import os
 import pwd

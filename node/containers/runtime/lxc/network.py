@@ -1,7 +1,5 @@
 """Generate the LXC keys for a container's network interfaces, and the /etc files that depend on them."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import Iterator, Sequence

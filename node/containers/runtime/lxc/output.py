@@ -1,7 +1,5 @@
 """Locate the job steps of LXC containers."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

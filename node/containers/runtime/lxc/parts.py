@@ -1,7 +1,5 @@
 """The state that the parts of the LXC runtime share."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from node.containers.runtime.index import ContainerIndex

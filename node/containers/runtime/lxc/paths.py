@@ -1,7 +1,5 @@
 """The inputs of an LXC configuration other than the spec: prepared paths and host features."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from pathlib import Path
 

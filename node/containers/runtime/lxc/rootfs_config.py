@@ -4,8 +4,6 @@ The mount points are created beforehand (see node/host/mounts/mount_points.py), 
 /dev.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from pathlib import Path
 

@@ -7,8 +7,6 @@ It uses neither lxc-info, lxc-wait nor a C binding. State comes from the supervi
 files.
 """
 
-from __future__ import annotations
-
 import os
 import resource
 import time

@@ -8,8 +8,6 @@ Calls that a user namespace already forbids are denied again for defence in dept
 programs with a fallback continue. ENOSYS makes C libraries use the older equivalent of a call.
 """
 
-from __future__ import annotations
-
 import os
 import stat
 

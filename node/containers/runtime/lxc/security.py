@@ -1,7 +1,5 @@
 """Generate the LXC keys that confine a container: seccomp, capabilities, privileges and masked paths."""
 
-from __future__ import annotations
-
 import os
 from collections.abc import Iterator
 from functools import cache

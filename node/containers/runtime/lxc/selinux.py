@@ -5,8 +5,6 @@ its source is labelled on disk, but only if Fofoca owns it. Nothing here has an 
 `security.selinux_context`.
 """
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Iterable, Iterator

@@ -3,8 +3,6 @@
 This module also chooses between idmapped mounts and copies for images, depending on the host's file system.
 """
 
-from __future__ import annotations
-
 import errno
 import shutil
 from pathlib import Path

@@ -12,8 +12,6 @@ LXC mounts sysfs in each container, which the kernel allows only for the owner o
 therefore also share a user namespace, which has the id range that each of them would have had.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 import threading

@@ -4,8 +4,6 @@ If a command has such groups, the container's init stays root and executes the l
 container. The launcher switches to the user and all groups, and then executes the command.
 """
 
-from __future__ import annotations
-
 from dataclasses import replace
 from pathlib import Path
 

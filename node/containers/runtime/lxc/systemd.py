@@ -7,8 +7,6 @@ and systemd 258 and later support only v2. The limits are on the parent group, w
 functions in this module are pure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from node.containers.runtime.lxc.paths import HostFacts, Line, LxcPaths

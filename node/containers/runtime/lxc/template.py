@@ -15,8 +15,6 @@ implementation of a container's configuration, limits and mounts.
 A task's record has its own configuration keys in the field C, and one field F for each entry of kind f.
 """
 
-from __future__ import annotations
-
 import hashlib
 import os
 import stat

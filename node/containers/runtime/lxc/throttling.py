@@ -4,8 +4,6 @@ Like the limits, throttling is applied to the cgroups above LXC's group. Program
 limits.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import replace
 

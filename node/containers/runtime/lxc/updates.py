@@ -1,7 +1,5 @@
 """Verify and change the cgroup limits, rlimits and OOM scores of running LXC containers."""
 
-from __future__ import annotations
-
 from node.containers.runtime.errors import UpdateError
 from node.containers.runtime.limits import find_rlimit_mismatch, set_rlimits, update_oom_scores
 from node.containers.runtime.lxc import config

@@ -9,8 +9,6 @@ container of its group, waits for one, or sets up a new one if waiting is not wo
 has been changed, is too full, or has been idle for a while. job_reuse.py chooses the containers of separate jobs.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field, fields, replace

@@ -1,7 +1,5 @@
 """Give each worker of a range a warm container in which to run its tasks, or a template for new containers."""
 
-from __future__ import annotations
-
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path

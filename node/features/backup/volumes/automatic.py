@@ -1,7 +1,5 @@
 """Give each volume of this node an automatic backup policy, and remove those of deleted volumes."""
 
-from __future__ import annotations
-
 import time
 
 import trio

@@ -5,8 +5,6 @@ one clone. Elsewhere restic first stores the files of the running tasks as a liv
 a copy of those that have changed (see `view.py`). If they cannot be copied, restic reads them during the pause.
 """
 
-from __future__ import annotations
-
 import fcntl
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The cluster's record of volume backups, and access to their repositories from any node."""
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

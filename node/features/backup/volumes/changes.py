@@ -1,7 +1,5 @@
 """Find out whether a volume has changed, without reading its files or pausing its tasks."""
 
-from __future__ import annotations
-
 import hashlib
 import subprocess
 from contextlib import aclosing

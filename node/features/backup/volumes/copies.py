@@ -3,8 +3,6 @@
 restic never changes a file, and names each one after its SHA-256 digest. Copying therefore needs no password.
 """
 
-from __future__ import annotations
-
 import hashlib
 from collections.abc import AsyncIterator
 

@@ -4,8 +4,6 @@ A journal in the repository records the size and times of each file. It is only 
 line causes one needless verification, or leaves a file to the daily one. The functions block.
 """
 
-from __future__ import annotations
-
 import hashlib
 from pathlib import Path
 

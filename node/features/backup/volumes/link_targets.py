@@ -1,7 +1,5 @@
 """Report the symbolic links whose targets restic alters. Before 0.16, it replaces bytes that are not UTF-8."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Allow one operation at a time on a volume's repositories, and stop it if the backups are deleted."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager
 

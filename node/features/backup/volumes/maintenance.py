@@ -4,8 +4,6 @@ restic writes the first copy of a repository, and the second copy follows after 
 unreachable or damaged beyond repair is retired. It remains readable, and the backups continue in a new one.
 """
 
-from __future__ import annotations
-
 import math
 import secrets
 import time

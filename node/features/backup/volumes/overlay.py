@@ -1,7 +1,5 @@
 """A private view of a repository, in which a node can rebuild the index although it must not write."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 
 from node.features.backup.volumes.repositories import RemoteRepository

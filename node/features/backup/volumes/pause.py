@@ -1,7 +1,5 @@
 """Freeze the tasks that use a volume, so that a backup sees its files at one moment."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path

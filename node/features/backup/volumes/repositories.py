@@ -3,8 +3,6 @@
 The files are encrypted by restic, and travel in calls between nodes. No node opens another port for them.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import shutil

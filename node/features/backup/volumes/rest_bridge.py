@@ -3,8 +3,6 @@
 The listener exists only while restic runs. It is on loopback, and requires a random path that only restic receives.
 """
 
-from __future__ import annotations
-
 import hmac
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Run restic on one repository."""
 
-from __future__ import annotations
-
 import os
 import re
 import secrets

@@ -1,7 +1,5 @@
 """Fetch the files of one backup from any copy of its repository."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import trio

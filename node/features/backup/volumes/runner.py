@@ -1,7 +1,5 @@
 """Back up the volumes of one node, and restore volumes onto it."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Awaitable, Callable
 from functools import partial

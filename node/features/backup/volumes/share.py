@@ -1,7 +1,5 @@
 """Bound the space that automatic backups take on this node's disk."""
 
-from __future__ import annotations
-
 import math
 import os
 import shutil

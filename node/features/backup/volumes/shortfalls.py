@@ -1,7 +1,5 @@
 """List the volumes whose backups are impossible, failing or late."""
 
-from __future__ import annotations
-
 from typing import Literal, NamedTuple
 
 from cluster.volume_backups import BackupState

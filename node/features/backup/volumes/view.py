@@ -4,8 +4,6 @@ restic cannot merge snapshots, but it takes a file's data from the parent snapsh
 `view_worker.py` therefore builds a tree of copies and placeholders, from which restic makes an ordinary snapshot.
 """
 
-from __future__ import annotations
-
 import secrets
 import subprocess
 import sys

@@ -7,8 +7,6 @@ container, because the bridge's firewall rules prevent spoofing. A container can
 belongs to. All limits are small, because any container can connect.
 """
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Callable, Iterable
 

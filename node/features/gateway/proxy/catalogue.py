@@ -16,8 +16,6 @@
 `"*"`, as in `["8080", "*"]`, allows any whole number. This module only parses and validates the file.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from pathlib import Path

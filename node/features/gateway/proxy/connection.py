@@ -4,8 +4,6 @@ This module decides whether a connection is kept alive. It is closed after any e
 gateway disagree about where the next request starts.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
 

@@ -4,8 +4,6 @@ A pooled connection is keyed by one run of one site. If another container later 
 never used for it.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 import trio

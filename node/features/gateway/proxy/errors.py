@@ -1,7 +1,5 @@
 """Errors that the gateway returns instead of forwarding a request."""
 
-from __future__ import annotations
-
 import math
 from http import HTTPStatus
 

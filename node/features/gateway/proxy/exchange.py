@@ -4,8 +4,6 @@ Bodies are not buffered. Each piece is read only after the previous one was sent
 backpressure. This module handles the failures of a single exchange, and is independent of sites and waking.
 """
 
-from __future__ import annotations
-
 import enum
 import math
 from collections.abc import Awaitable, Callable

@@ -5,8 +5,6 @@ kinds are therefore generated from whichever the reverse proxy sent, and `Forwar
 once, in the client's element.
 """
 
-from __future__ import annotations
-
 import re
 
 from node.features.gateway.proxy.head import Fields

@@ -9,8 +9,6 @@ A request that could take effect twice is never sent twice. A request is retried
 A request that crashes an application therefore cannot crash its workers one after another.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import msgspec

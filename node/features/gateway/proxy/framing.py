@@ -4,8 +4,6 @@ A body object consumes its bytes from a connection's buffer. Chunks are decoded 
 forwarded. Extensions and trailers are dropped, which RFC 9112 allows, so the next parser cannot misread them.
 """
 
-from __future__ import annotations
-
 import re
 from typing import Protocol
 

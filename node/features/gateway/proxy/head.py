@@ -4,8 +4,6 @@ node/base/http/heads.py parses the lines. This module checks the rules between t
 one host. `headers.py` then serializes accepted requests again, so backends only ever parse the gateway's own output.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable, Iterator
 from typing import NamedTuple

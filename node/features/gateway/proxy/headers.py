@@ -5,8 +5,6 @@ own headers (X-Backend, X-Fofoca-...) are removed, so a container can neither re
 treated as `-`, because CGI does not distinguish them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from typing import NamedTuple
 

@@ -1,7 +1,5 @@
 """Limit the number of concurrent requests in total, per site and per user."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

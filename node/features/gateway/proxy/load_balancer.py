@@ -5,8 +5,6 @@ the sum of all weights. Weights 5, 1, 1 give the order a a b a c a a instead of 
 no I/O.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Sequence
 

@@ -1,7 +1,5 @@
 """The gateway's metrics and access log."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field

@@ -4,8 +4,6 @@ On shutdown, the gateway stops accepting connections, gives open requests a grac
 on one connection never affects another.
 """
 
-from __future__ import annotations
-
 import resource
 from collections.abc import Callable, Sequence
 

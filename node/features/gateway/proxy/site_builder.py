@@ -1,7 +1,5 @@
 """Build a site's container specification from a site request and the catalogue. This module performs no I/O."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator
 

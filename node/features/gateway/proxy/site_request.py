@@ -19,8 +19,6 @@ The JSON form has two more fields. `frozen_minutes` is the time from freezing to
 instance awake regardless of its number.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterator, Mapping
 from contextlib import suppress

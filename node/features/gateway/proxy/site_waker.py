@@ -4,8 +4,6 @@ The request waits while the container starts. This module decides how long it ma
 site does not come up in time. Sites are accessed only through `SiteDirectory`.
 """
 
-from __future__ import annotations
-
 import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """The state that all connections of a gateway share."""
 
-from __future__ import annotations
-
 import msgspec
 
 from node.config.gateway import GatewaySection

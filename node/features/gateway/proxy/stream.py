@@ -1,7 +1,5 @@
 """A buffered TCP connection to a client or a backend, with methods that read HTTP heads and bodies."""
 
-from __future__ import annotations
-
 import contextlib
 import re
 import socket

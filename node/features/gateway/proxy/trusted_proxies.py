@@ -3,8 +3,6 @@
 All other clients are untrusted.
 """
 
-from __future__ import annotations
-
 import ipaddress
 from collections.abc import Callable, Iterable
 

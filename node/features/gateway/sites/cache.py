@@ -5,8 +5,6 @@ stores the sites that serve it, and all controllers are queried again when that 
 calls.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Callable
 

@@ -4,8 +4,6 @@ Gateways request and change sites, and controllers freeze containers. `ownership
 controller. Every handler must be idempotent, because a call can be delivered twice.
 """
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 

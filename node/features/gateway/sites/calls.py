@@ -3,8 +3,6 @@
 An error is sent with its kind, so that the caller raises the same exception as a local controller would.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 

@@ -4,8 +4,6 @@ This module decides which node to call, and with which timeout. A failed control
 finds or recreates its sites on another node.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -5,8 +5,6 @@ to subscribed gateways, and freezes and thaws containers on other nodes. `call_h
 incoming calls.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
 

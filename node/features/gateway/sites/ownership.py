@@ -6,8 +6,6 @@ reconnect, in order to merge such copies. A site that writes lasting files is ne
 controller's ledger can wait for its container.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
 from typing import cast

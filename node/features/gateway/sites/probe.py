@@ -1,7 +1,5 @@
 """Wait until a container accepts connections, polling with exponential backoff from one millisecond."""
 
-from __future__ import annotations
-
 import math
 import os
 

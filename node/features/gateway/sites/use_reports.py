@@ -4,8 +4,6 @@ This module counts open connections. Changes are sent promptly. Counts of open c
 periodically, in case the controller has restarted.
 """
 
-from __future__ import annotations
-
 import math
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable

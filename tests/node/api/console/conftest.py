@@ -1,7 +1,5 @@
 """A fake node with the full API, for testing the console together with it."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.node.api.conftest import FakeNode, make_cluster

@@ -1,7 +1,5 @@
 """Tests for serving the console's files: content types, the content security policy, ETags and path traversal."""
 
-from __future__ import annotations
-
 import re
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Tests for converting an allocation into a container specification, including default limits and the environment."""
 
-from __future__ import annotations
-
 import inspect
 import re
 from pathlib import Path

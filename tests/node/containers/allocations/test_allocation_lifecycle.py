@@ -1,7 +1,5 @@
 """Tests for the lifecycle of an allocation's container, including failures. The fake containers run in virtual time."""
 
-from __future__ import annotations
-
 import errno
 from collections.abc import Sequence
 from dataclasses import replace

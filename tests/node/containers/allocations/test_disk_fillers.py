@@ -1,7 +1,5 @@
 """Tests of the disk watch with the guard: old logs go first, and only a task that fills the disk is stopped."""
 
-from __future__ import annotations
-
 import os
 from collections import Counter
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that the disk usage of containers is reported only while free space is low."""
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Neither may thaw a container that the other froze, and every command gets a response.
 """
 
-from __future__ import annotations
-
 import pytest
 import trio
 

@@ -1,7 +1,5 @@
 """Tests for `HealthChecker`: scheduling, bounded concurrency, frozen containers, and reporting of changes only."""
 
-from __future__ import annotations
-
 import os
 import socket
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """Run real prolog, epilog and health check programs."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

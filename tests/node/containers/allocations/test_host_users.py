@@ -2,8 +2,6 @@
 environment.
 """
 
-from __future__ import annotations
-
 import os
 import pwd
 from dataclasses import replace

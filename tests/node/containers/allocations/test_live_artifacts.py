@@ -1,7 +1,5 @@
 """Reading the artifacts of a running task."""
 
-from __future__ import annotations
-
 import os
 
 import pytest

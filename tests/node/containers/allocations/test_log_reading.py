@@ -3,8 +3,6 @@
 A command waits for its slowest reader for a limited time, and only where the delay is harmless.
 """
 
-from __future__ import annotations
-
 from pathlib import Path
 from typing import cast
 

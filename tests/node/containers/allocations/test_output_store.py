@@ -3,8 +3,6 @@
 The store is bounded and evicts the oldest output first.
 """
 
-from __future__ import annotations
-
 import os
 import struct
 import time

@@ -3,8 +3,6 @@
 The tests use real workers and LXC, without a scheduler.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import signal

@@ -2,8 +2,6 @@
 node allows.
 """
 
-from __future__ import annotations
-
 import os
 import subprocess
 import tempfile

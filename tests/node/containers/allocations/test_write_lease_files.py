@@ -1,7 +1,5 @@
 """The files of write leases outlive an agent but not a boot, and only a confirmation revives an expired lease."""
 
-from __future__ import annotations
-
 from math import inf
 
 import pytest

@@ -12,8 +12,6 @@ command is one of these keywords:
     oom                     is killed for lack of memory
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Mapping

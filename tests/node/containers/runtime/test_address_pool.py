@@ -3,8 +3,6 @@
 Each address or port has one holder, and a released address cools down before reuse.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from node.network.bridges import NetworkError, PoolExhausted, ensure_bridge, mac_address

@@ -1,7 +1,5 @@
 """Tests for the AppArmor profile: its deny rules, its syntax, and the fallback if it cannot be loaded."""
 
-from __future__ import annotations
-
 import re
 import shutil
 import subprocess

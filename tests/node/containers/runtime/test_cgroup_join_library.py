@@ -3,8 +3,6 @@
 The library does not affect other programs, and LXC never runs outside its cgroups.
 """
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

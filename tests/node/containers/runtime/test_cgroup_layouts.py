@@ -1,7 +1,5 @@
 """Tests for detecting cgroup hierarchies and for translating limits into their control files."""
 
-from __future__ import annotations
-
 import dataclasses
 from pathlib import Path
 

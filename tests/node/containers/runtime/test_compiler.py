@@ -1,7 +1,5 @@
 """Compiling the C programs: the choice of compiler, prebuilt programs, and hardening."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Tests for validating and storing a `ContainerSpec`, and for reducing it to the features that a runtime supports."""
 
-from __future__ import annotations
-
 import errno
 import resource
 from pathlib import Path

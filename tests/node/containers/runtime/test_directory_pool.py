@@ -1,7 +1,5 @@
 """Tests that container directories are reused without exposing anything from the previous container."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """The extended library cache lists the same entries, in the same order, as one that ldconfig builds."""
 
-from __future__ import annotations
-
 import shutil
 import subprocess
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests specific to tasks that run as plain processes."""
 
-from __future__ import annotations
-
 import os
 import pwd
 from pathlib import Path

@@ -3,8 +3,6 @@
 The tests use real processes and the agent's protocol.
 """
 
-from __future__ import annotations
-
 import itertools
 import signal
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tests that a setup failure caused by the node's lack of memory is not blamed on the job."""
 
-from __future__ import annotations
-
 import pytest
 
 from node.containers.allocations.faults import is_node_fault

@@ -1,7 +1,5 @@
 """Tests for the supervisor in isolation: exit records, output retention, termination and cleanup."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

@@ -1,7 +1,5 @@
 """Tests for the number of warm containers that consecutive tasks reuse, in virtual time."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field, replace
 

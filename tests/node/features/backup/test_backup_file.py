@@ -1,7 +1,5 @@
 """Tests for the format of cluster backups, and for combining their ledgers."""
 
-from __future__ import annotations
-
 import io
 import time
 

@@ -1,7 +1,5 @@
 """With real restic, a backup has exactly the state that its volume had during the pause."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import random

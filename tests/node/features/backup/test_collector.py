@@ -1,7 +1,5 @@
 """Tests for collecting the ledgers of a cluster backup."""
 
-from __future__ import annotations
-
 import pytest
 import trio
 import trio.testing

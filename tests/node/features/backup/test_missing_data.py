@@ -1,7 +1,5 @@
 """A backup's report names the workloads that will lack data after a restore."""
 
-from __future__ import annotations
-
 import trio
 from msgspec.structs import replace
 

@@ -1,7 +1,5 @@
 """A restore brings back the images and files of a backup, and finds those of a snapshot."""
 
-from __future__ import annotations
-
 import io
 import json
 import shutil

@@ -1,7 +1,5 @@
 """Helpers for tests of the gateway's HTTP handling: in-memory sites, backends on loopback, and raw clients."""
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import json

@@ -1,7 +1,5 @@
 """Tests for the endpoint through which a container can mark only its own site as busy."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

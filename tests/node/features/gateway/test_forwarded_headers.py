@@ -2,8 +2,6 @@
 sends.
 """
 
-from __future__ import annotations
-
 import re
 
 import pytest

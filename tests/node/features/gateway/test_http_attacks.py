@@ -2,8 +2,6 @@
 receives them in full.
 """
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """Tests for proxying requests and responses: integrity, streaming and keep-alive connections."""
 
-from __future__ import annotations
-
 import hashlib
 import json
 import resource

@@ -1,7 +1,5 @@
 """Tests for building sites from headers or JSON and the application catalogue, and for their validation errors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

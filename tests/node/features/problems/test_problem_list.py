@@ -1,7 +1,5 @@
 """The public metrics cannot keep a large cluster's agent busy with the list of problems."""
 
-from __future__ import annotations
-
 import trio
 
 from cluster.problems.facts import Facts

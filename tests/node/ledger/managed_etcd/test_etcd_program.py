@@ -1,7 +1,5 @@
 """Tests for the options of each etcd version, and for the diagnosis of an exit."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -3,8 +3,6 @@
 The newest location wins and is persisted. A change wakes the task that waits to migrate the ledger.
 """
 
-from __future__ import annotations
-
 import ssl
 import threading
 from pathlib import Path
