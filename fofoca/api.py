@@ -6,17 +6,8 @@ defines how a request is sent. This module imports nothing slow, because every c
 
 from abc import abstractmethod
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
-if TYPE_CHECKING:
-    import typing_extensions
-
-    Decoded = typing_extensions.TypeVar("Decoded", covariant=True, default=object)
-    """The type of a response's JSON. Python 3.11 has no defaults for type variables."""
-else:
-    Decoded = TypeVar("Decoded", covariant=True)
-
-Response = TypeVar("Response")
 QueryValue = str | int | float | None
 JobSelector = int | str
 """A job ID, or some tasks of a job as in "12001.0-9"."""
@@ -24,7 +15,7 @@ JobSelector = int | str
 READ_TIMEOUT_S = 60.0
 
 
-class Request(NamedTuple, Generic[Decoded]):
+class Request[Decoded = object](NamedTuple):
     """An HTTP request whose response has the type `Decoded`. `body` is sent as JSON."""
 
     method: str
@@ -55,7 +46,7 @@ def target(path: str, query: Mapping[str, object]) -> str:
     return f"{path}?{'&'.join(parameters)}" if parameters else path
 
 
-class BaseApi(Generic[Response]):
+class BaseApi[Response]:
     """One method for each HTTP method. `body` is sent as JSON. Query parameters that are None are omitted."""
 
     @abstractmethod

@@ -21,7 +21,7 @@ from fofoca.operations import LogPosition, Stream, event_position
 from fofoca.requirements import Pip
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
-from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.steps import Operation, Send, Sleep, Step
 from fofoca.transport.async_agents import AsyncAgents
 from fofoca.workflow_submission import submit_workflow
 
@@ -58,7 +58,7 @@ class AsyncClient:
         with anyio.CancelScope(shield=True):
             await self._agents.aclose()
 
-    async def _run(self, operation: Operation[Result]) -> Result:
+    async def _run[Result](self, operation: Operation[Result]) -> Result:
         try:
             step = next(operation)
             while True:

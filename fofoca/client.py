@@ -20,7 +20,7 @@ from fofoca.operations import LogPosition, Operations, Stream, event_position
 from fofoca.requirements import Pip
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
-from fofoca.steps import Operation, Result, Send, Sleep, Step
+from fofoca.steps import Operation, Send, Sleep, Step
 from fofoca.submitter import is_local
 from fofoca.workflow_submission import submit_workflow
 
@@ -51,7 +51,7 @@ def connect(
     return Operations(Failover(agents, retry_timeout, consent=consent), progress, is_local=is_local(agents.addresses))
 
 
-def run_blocking(cluster: Failover, operation: Operation[Result]) -> Result:
+def run_blocking[Result](cluster: Failover, operation: Operation[Result]) -> Result:
     """Perform the steps of an operation in the calling thread, and return its result."""
     try:
         step = next(operation)
@@ -107,7 +107,7 @@ class Client:
     def __exit__(self, *_exception: object) -> None:
         """Do nothing. Each request has its own connection, and jobs continue without the client."""
 
-    def _run(self, operation: Operation[Result]) -> Result:
+    def _run[Result](self, operation: Operation[Result]) -> Result:
         return run_blocking(self._operations.cluster, operation)
 
     @property

@@ -3,9 +3,7 @@
 # fmt: off
 
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NotRequired, TypeAlias
-
-from typing_extensions import ReadOnly, TypedDict
+from typing import Any, Literal, NotRequired, ReadOnly, TypedDict
 
 class AcceptingBody(TypedDict):
     accepting: bool
@@ -290,7 +288,7 @@ class ConsoleLinkDocument(TypedDict):
     valid_s: float
     session_s: float
 
-ContainerAction: TypeAlias = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
+type ContainerAction = Literal["copy", "move", "restart", "restore", "snapshot", "start", "stop"]
 
 class ContainerDocument(TypedDict):
     name: str
@@ -733,7 +731,7 @@ class IssuedTokenBody(TypedDict):
     expires_unix_s: int
     key_id: str
 
-JobAction: TypeAlias = Literal["exec", "freeze", "hold", "release", "requeue", "rerun", "signal", "suspend", "thaw"]
+type JobAction = Literal["exec", "freeze", "hold", "release", "requeue", "rerun", "signal", "suspend", "thaw"]
 
 class JobActionBody(TypedDict):
     action: Literal["cancel", "hold", "release"]
@@ -904,7 +902,7 @@ class NamedJobsDocument(TypedDict):
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
 
-NodeAction: TypeAlias = Literal["cordon", "drain", "uncordon"]
+type NodeAction = Literal["cordon", "drain", "uncordon"]
 
 class NodeDocument(TypedDict):
     name: str
@@ -1218,7 +1216,7 @@ class ProblemDocument(TypedDict):
     warning_codes: NotRequired[list[str]]
     consent: NotRequired[str]
 
-ProjectAction: TypeAlias = Literal["remove", "rollback", "start", "stop"]
+type ProjectAction = Literal["remove", "rollback", "start", "stop"]
 
 class ProjectBody(TypedDict):
     services: Sequence[ProjectServiceBody]
@@ -1464,7 +1462,7 @@ class SafetyDocument(TypedDict):
 class ScaleBody(TypedDict):
     replicas: int
 
-ScheduleAction: TypeAlias = Literal["pause", "resume", "run"]
+type ScheduleAction = Literal["pause", "resume", "run"]
 
 class ScheduleDocument(TypedDict):
     name: str
@@ -1570,7 +1568,7 @@ class SettingChangeBody(TypedDict):
 class SettingChangesBody(TypedDict):
     changes: Sequence[SettingChangeBody]
 
-SettingDocument: TypeAlias = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | PowerDocument | VolumeQuotaDocument | HostVolumeDocument | GatewayDocument | ApplicationCatalogueDocument
+type SettingDocument = PartitionDocument | AccountDocument | UserDocument | LicenceDocument | ReservationDocument | RankingDocument | PreemptionDocument | AssociationDocument | QosDocument | SafetyDocument | PolicyDocument | PowerDocument | VolumeQuotaDocument | HostVolumeDocument | GatewayDocument | ApplicationCatalogueDocument
 
 class SettingNameDocument(TypedDict):
     kind: str
@@ -1847,7 +1845,7 @@ class UsageStepDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
 
-UserAction: TypeAlias = Literal["resume", "suspend"]
+type UserAction = Literal["resume", "suspend"]
 
 class UserDocument(TypedDict):
     kind: Literal["user"]

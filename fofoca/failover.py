@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
-from fofoca.api import Decoded, Request, target
+from fofoca.api import Request, target
 from fofoca.documents import NodeDocument
 from fofoca.errors import (
     AgentUnreachable,
@@ -24,7 +24,7 @@ from fofoca.errors import (
     Unavailable,
 )
 from fofoca.routes import API
-from fofoca.steps import Blocking, Operation, Result, Send, Sleep
+from fofoca.steps import Blocking, Operation, Send, Sleep
 from fofoca.transport.agents import CONSENT_HEADER, AgentAddress, Agents, ApiResponse, parse_address
 
 RETRY_S = 120.0
@@ -80,7 +80,7 @@ class Failover:
                 return address
         return None
 
-    def call(
+    def call[Decoded](
         self, request: Request[Decoded], *, repeatable: bool = True, until: float | None = None
     ) -> Operation[ApiResponse[Decoded]]:
         """Send a request. Unless it is `repeatable`, it is retried only if nothing was sent."""
@@ -90,7 +90,7 @@ class Failover:
 
         return self._retry(attempt, repeatable, until)
 
-    def _send(self, address: AgentAddress, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
+    def _send[Decoded](self, address: AgentAddress, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         if self._consent:
             request = request._replace(headers={**(request.headers or {}), CONSENT_HEADER: self._consent})
         try:
@@ -102,7 +102,7 @@ class Failover:
             raise
         return response
 
-    def transfer(self, function: Callable[[Agents], Result]) -> Operation[Result]:
+    def transfer[Result](self, function: Callable[[Agents], Result]) -> Operation[Result]:
         """Call a blocking function that is safe to repeat, with a transport for one node at a time."""
 
         def attempt(address: AgentAddress) -> Operation[Result]:
@@ -111,7 +111,7 @@ class Failover:
 
         return self._retry(attempt, repeatable=True, until=None)
 
-    def submit(self, submission: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
+    def submit[Decoded](self, submission: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         """Post a submission so that it takes effect at most once. Raises SubmissionUnknown if that stays undecided."""
         key = os.urandom(16).hex()
         home = ""
@@ -136,7 +136,7 @@ class Failover:
                 raise SubmissionUnknown(home, str(error)) from error
             raise
 
-    def _retry(
+    def _retry[Result](
         self, attempt: Callable[[AgentAddress], Operation[Result]], repeatable: bool, until: float | None
     ) -> Operation[Result]:
         """Repeat an attempt. If all attempts fail and one has an unknown outcome, raise that attempt's error."""
@@ -198,7 +198,7 @@ class Failover:
                 self.addresses += tuple(agent for agent in learned if (agent.host, agent.port) not in known_endpoints)
 
 
-def _fetch_for_greeting(address: AgentAddress, request: Request[Decoded]) -> Operation[Decoded]:
+def _fetch_for_greeting[Decoded](address: AgentAddress, request: Request[Decoded]) -> Operation[Decoded]:
     response: ApiResponse[Decoded] = yield Send(address, request._replace(timeout_s=GREETING_TIMEOUT_S))
     return response.json()
 

@@ -233,7 +233,7 @@ def spool_artifacts(agents: Agents, digest: str, prefix: str) -> dict[str, IO[by
 
 def fetch(
     agents: Agents, digest: str, owner: str | None = None, progress: Progress | None = None, name: str = ""
-) -> Generator[bytes, None, None]:
+) -> Generator[bytes]:
     """Yield an archive's content. After a broken connection, continue at the same offset through any node."""
     offset = 0
     attempt = 1

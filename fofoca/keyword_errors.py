@@ -4,7 +4,7 @@ import re
 
 from fofoca.errors import ApiProblem
 from fofoca.job_options import FIELDS
-from fofoca.steps import Operation, Result
+from fofoca.steps import Operation
 
 _OTHER_KEYWORDS = ("failed", "gpus")
 _FIRST_FIELDS = {"life.warn_s": "life.warn_signal", "life.warn_alone": "life.warn_signal"}
@@ -25,7 +25,7 @@ def with_keywords(text: str) -> str:
     return _OPTION.sub(replace, text).replace("``", "`")
 
 
-def naming_keywords(operation: Operation[Result]) -> Operation[Result]:
+def naming_keywords[Result](operation: Operation[Result]) -> Operation[Result]:
     """Run an operation, and rewrite the message of an ApiProblem. Its `document` stays as the node sent it."""
     try:
         return (yield from operation)

@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, Literal, NamedTuple
 
 from fofoca import files, submitter
-from fofoca.api import Decoded, QueryValue, Request
+from fofoca.api import QueryValue, Request
 from fofoca.documents import OperationDocument
 from fofoca.errors import (
     AgentUnreachable,
@@ -32,7 +32,7 @@ from fofoca.ranks import member_index
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
-from fofoca.steps import Operation, Result
+from fofoca.steps import Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import WarningText, as_delay, relayed
 from fofoca.workflows import rerun_body
@@ -90,10 +90,10 @@ class Operations:
         self.cluster = cluster
         self._is_local = is_local
 
-    def _get(self, request: Request[Decoded], until: float | None = None) -> Operation[ApiResponse[Decoded]]:
+    def _get[Decoded](self, request: Request[Decoded], until: float | None = None) -> Operation[ApiResponse[Decoded]]:
         return self.cluster.call(request._replace(timeout_s=LONG_POLL_S + MARGIN_S), until=until)
 
-    def _list(self, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
+    def _list[Decoded](self, request: Request[Decoded]) -> Operation[ApiResponse[Decoded]]:
         response = yield from self._get(request)
         if response.missing:
             warn_caller(
@@ -101,7 +101,9 @@ class Operations:
             )
         return response
 
-    def _change(self, request: Request[Decoded], *, repeatable: bool = True) -> Operation[ApiResponse[Decoded]]:
+    def _change[Decoded](
+        self, request: Request[Decoded], *, repeatable: bool = True
+    ) -> Operation[ApiResponse[Decoded]]:
         """Send a request that changes something, and issue the warnings in its response."""
         response = yield from self.cluster.call(request, repeatable=repeatable)
         is_json = request.method != "GET" and "json" in response.headers.get("content-type", "")
@@ -116,7 +118,7 @@ class Operations:
         is_json = "json" in response.headers.get("content-type", "")
         return response.json() if is_json else response.body
 
-    def fetch(self, request: Request[Decoded]) -> Operation[Decoded]:
+    def fetch[Decoded](self, request: Request[Decoded]) -> Operation[Decoded]:
         """Send a request, and return its decoded response."""
         response = yield from self._change(request, repeatable=request.method in ("GET", "PUT"))
         return response.json()
@@ -131,7 +133,7 @@ class Operations:
 
     # --- Jobs
 
-    def _transfer(self, function: Callable[..., Result], **arguments: Any) -> Operation[Result]:
+    def _transfer[Result](self, function: Callable[..., Result], **arguments: Any) -> Operation[Result]:
         """Call a function that transfers files, and issue its warnings in the caller's thread."""
         texts: list[WarningText] = []
         try:
@@ -156,7 +158,7 @@ class Operations:
             return submitter.with_submitter(body, base)
         return body
 
-    def submit_with(
+    def submit_with[Decoded](
         self, send: Callable[[Any], Operation[ApiResponse[Decoded]]], body: Mapping[str, Any]
     ) -> Operation[Decoded]:
         """Send the body of a job or workflow. If the node requires a copy of the directory, send that too."""
@@ -345,7 +347,7 @@ class Operations:
     def remove_volume(self, name: str, *, force: bool = False) -> Operation[None]:
         yield from self._change(API.remove_volume(name, force="yes" if force else None), repeatable=False)
 
-    def documents(self, request: Request[list[Decoded]]) -> Operation[list[Decoded]]:
+    def documents[Decoded](self, request: Request[list[Decoded]]) -> Operation[list[Decoded]]:
         return list((yield from self._list(request)).json())
 
     def operate(self, request: Request[OperationDocument], *, wait: bool) -> Operation[ClusterOperation]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Generic, Self, TypeVar
+from typing import Self
 
 from fofoca.documents import (
     AmountsDocument,
@@ -17,12 +17,11 @@ from fofoca.documents import (
     VolumeDocument,
 )
 
-Raw = TypeVar("Raw")
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
 
 
 @dataclass(frozen=True, kw_only=True)
-class Document(Generic[Raw]):
+class Document[Raw]:
     """The base class of the results. Fields that a newer node adds appear only in `raw`."""
 
     raw: Raw = field(repr=False, compare=False)

@@ -5,12 +5,10 @@ An operation is a generator that yields steps and receives their results. It per
 """
 
 from collections.abc import Callable, Generator
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from fofoca.api import Request
 from fofoca.transport.agents import AgentAddress
-
-Result = TypeVar("Result")
 
 
 class Send(NamedTuple):
@@ -33,4 +31,4 @@ class Blocking(NamedTuple):
 
 
 Step = Send | Sleep | Blocking
-Operation = Generator[Step, Any, Result]
+type Operation[Result] = Generator[Step, Any, Result]

@@ -5,7 +5,6 @@ nodes, so specifications that were equal stay equal.
 """
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -15,8 +14,6 @@ from scheduler.core.records import put_job
 from scheduler.model.events import Event
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import Config, Secret
-
-_File = TypeVar("_File", Secret, Config)
 
 
 class ReencryptSecrets(Event, frozen=True, gc=False):
@@ -33,7 +30,7 @@ class ReencryptSecrets(Event, frozen=True, gc=False):
         configs = self._replace(files.configs)
         return replace(spec, files=replace(files, secrets=secrets, configs=configs))
 
-    def _replace(self, files: tuple[_File, ...]) -> tuple[_File, ...]:
+    def _replace[File: (Secret, Config)](self, files: tuple[File, ...]) -> tuple[File, ...]:
         return tuple(replace(file, sealed=self.replacements.get(file.sealed, file.sealed)) for file in files)
 
 

@@ -14,7 +14,7 @@ from difflib import SequenceMatcher
 from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, NamedTuple
 
 from sim.errors import BadTrace
 from sim.text_files import Findings, open_text
@@ -40,7 +40,6 @@ _DECORATION = re.compile(r"[\s:=+-]*|\(\d+ rows?\)")
 _RULER = re.compile(r"\s*-{2,}( +-{2,})+\s*")
 
 Row = Sequence[str]
-Result = TypeVar("Result")
 Names = Sequence[str]
 """The accepted names of a column, in order of preference."""
 
@@ -72,7 +71,7 @@ class Table:
         """The number of the line on which the most recently read row ends."""
         return self._lines_above + self._rows.line_num
 
-    def read(self, convert: Callable[[Row], Result | None], rows_max: int = ROWS_MAX) -> list[Result]:
+    def read[Result](self, convert: Callable[[Row], Result | None], rows_max: int = ROWS_MAX) -> list[Result]:
         """Convert each row with `convert`, and return the results that are not None.
 
         If `convert` raises ValueError or IndexError, the row is recorded as a bad line.
@@ -331,7 +330,7 @@ class _UnquotedRows:
         return row
 
 
-def read_with_format_detection(findings: Findings, read: Callable[[], Result]) -> Result:
+def read_with_format_detection[Result](findings: Findings, read: Callable[[], Result]) -> Result:
     """Call `read`, and restart it when a value reveals that the file uses decimal commas or a particular date order.
 
     Raises BadTrace if a restart is needed and the file is a pipe.

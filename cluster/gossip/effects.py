@@ -4,8 +4,6 @@ The driver carries out `SendDatagram`, `OpenStream` and `StreamReply`, persists 
 rest.
 """
 
-from typing import TypeAlias
-
 import msgspec
 
 from cluster.gossip.membership import Address, Identity, Member
@@ -75,6 +73,4 @@ class NameConflict(msgspec.Struct, frozen=True):
     incarnation: int
 
 
-Effect: TypeAlias = (
-    SendDatagram | OpenStream | StreamReply | IdentityChanged | MemberChanged | StateChanged | NameConflict
-)
+type Effect = SendDatagram | OpenStream | StreamReply | IdentityChanged | MemberChanged | StateChanged | NameConflict

@@ -10,7 +10,7 @@ message handling are in other modules.
 
 import enum
 from collections.abc import Sequence
-from typing import Annotated, Final, TypeAlias
+from typing import Annotated, Final
 
 import msgpack
 import msgspec
@@ -21,16 +21,16 @@ from cluster.gossip.errors import BadPacket
 MESSAGES_MAX: Final = 256
 BUCKETS_MAX: Final = 256
 
-Name: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
-Host: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
-Port: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=65535)]
-Number: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
-Session: TypeAlias = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
-ShortId: TypeAlias = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
-Digest: TypeAlias = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
-Version: TypeAlias = Annotated[int, msgspec.Meta(ge=1, le=15)]
-Key: TypeAlias = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_CHARS_MAX)]
-Value: TypeAlias = Annotated[bytes, msgspec.Meta(max_length=ENTRY_BYTES_MAX)]
+type Name = Annotated[str, msgspec.Meta(min_length=1, max_length=NAME_CHARS_MAX)]
+type Host = Annotated[str, msgspec.Meta(min_length=1, max_length=64)]
+type Port = Annotated[int, msgspec.Meta(ge=1, le=65535)]
+type Number = Annotated[int, msgspec.Meta(ge=0, lt=1 << 48)]
+type Session = Annotated[bytes, msgspec.Meta(min_length=8, max_length=8)]
+type ShortId = Annotated[int, msgspec.Meta(ge=0, lt=1 << 32)]
+type Digest = Annotated[int, msgspec.Meta(ge=0, le=(1 << 63) - 1)]
+type Version = Annotated[int, msgspec.Meta(ge=1, le=15)]
+type Key = Annotated[str, msgspec.Meta(min_length=1, max_length=KEY_CHARS_MAX)]
+type Value = Annotated[bytes, msgspec.Meta(max_length=ENTRY_BYTES_MAX)]
 
 
 class Status(enum.IntEnum):
@@ -195,12 +195,12 @@ class Records(_Message, frozen=True, tag=23):
     more: bool
 
 
-Rumour: TypeAlias = Alive | Suspect | Down | Failed | Left
-Datagram: TypeAlias = Ping | Ack | Nack | PingRequest | Alive | Suspect | Down | Failed | Left | Delta | Direct
-Frame: TypeAlias = Ping | Ack | Compare | Differences | Exchange | Records
+type Rumour = Alive | Suspect | Down | Failed | Left
+type Datagram = Ping | Ack | Nack | PingRequest | Alive | Suspect | Down | Failed | Left | Delta | Direct
+type Frame = Ping | Ack | Compare | Differences | Exchange | Records
 
 _encoder = msgspec.msgpack.Encoder()
-_Messages: TypeAlias = Annotated[list[Datagram], msgspec.Meta(max_length=MESSAGES_MAX)]
+type _Messages = Annotated[list[Datagram], msgspec.Meta(max_length=MESSAGES_MAX)]
 _datagram_decoder: msgspec.msgpack.Decoder[list[Datagram]] = msgspec.msgpack.Decoder(_Messages)
 _frame_decoder: msgspec.msgpack.Decoder[Frame] = msgspec.msgpack.Decoder(Frame)
 _pack_array_header = msgpack.Packer().pack_array_header

@@ -10,7 +10,6 @@ no step is taken without a quorum.
 
 from collections import Counter
 from collections.abc import Collection, Iterable, Sequence
-from typing import TypeAlias
 
 import msgspec
 
@@ -77,7 +76,7 @@ class Remove(msgspec.Struct, frozen=True):
     member: EtcdMember
 
 
-Step: TypeAlias = Add | Promote | Remove
+type Step = Add | Promote | Remove
 
 
 def quorum(members: int) -> int:

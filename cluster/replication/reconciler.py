@@ -5,7 +5,6 @@ change. etcd performs the change through its own log, so a reconciler without a 
 """
 
 from collections.abc import Collection, Mapping, Sequence
-from typing import TypeAlias
 
 import msgspec
 
@@ -46,7 +45,7 @@ class TransferLeadership(msgspec.Struct, frozen=True):
     member: EtcdMember
 
 
-Change: TypeAlias = Add | Promote | Remove | UpdateAddress | TransferLeadership
+type Change = Add | Promote | Remove | UpdateAddress | TransferLeadership
 
 
 class ClusterView(msgspec.Struct, frozen=True):

@@ -14,7 +14,7 @@ between the read and the response to the commit leaves the outcome unknown.
 
 import enum
 from collections.abc import Callable, Generator, Iterable, Mapping, Sequence
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 from cluster.store.replica import Record, Replica, successor
 
@@ -87,9 +87,9 @@ class Outcome(enum.Enum):
     """The change may have been committed, or may be committed later."""
 
 
-Step: TypeAlias = Read | Scan | Swap
-Steps: TypeAlias = Generator[Step, Result, Outcome]
-Merge: TypeAlias = Callable[[Iterable[Record]], object]
+type Step = Read | Scan | Swap
+type Steps = Generator[Step, Result, Outcome]
+type Merge = Callable[[Iterable[Record]], object]
 
 
 def guards_of(changes: Iterable[Change]) -> dict[str, str]:

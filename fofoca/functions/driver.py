@@ -7,7 +7,7 @@ without the lock, because they block or run the user's code.
 import os
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from fofoca.functions.machine.graph import Graph
 from fofoca.functions.machine.model import (
@@ -24,8 +24,6 @@ from fofoca.functions.machine.model import (
 )
 from fofoca.functions.task_events import TaskEvents
 from fofoca.operations import warnings_from
-
-Result = TypeVar("Result")
 
 
 class Signal:
@@ -88,7 +86,7 @@ class event:  # noqa: N801 (it is used like a function)
             _perform_all(actions)
 
 
-def wait_until(check: Callable[[], Result | None], timeout_s: float | None = None) -> Result | None:
+def wait_until[Result](check: Callable[[], Result | None], timeout_s: float | None = None) -> Result | None:
     """Wait until `check` returns a true value, and return that. `timeout_s` limits the time without any event."""
     while True:
         count = _progress.count

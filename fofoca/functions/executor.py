@@ -15,7 +15,7 @@ from dataclasses import replace
 from functools import cached_property, partial
 from itertools import count, islice
 from types import TracebackType
-from typing import Any, Literal, SupportsInt, TypeVar, Unpack, overload
+from typing import Any, Literal, SupportsInt, Unpack, overload
 
 from fofoca.client import Client, Job
 from fofoca.errors import ClientError, InvalidArgument
@@ -46,8 +46,6 @@ from fofoca.job_body import job_body, job_name, merged
 from fofoca.job_options import JobOptions
 from fofoca.operations import find_caller
 from fofoca.requirements import Pip, read_requirements
-
-Value = TypeVar("Value")
 
 BATCHES_PER_SLOT = 2
 """More batches would balance uneven calls better, but each batch costs a container and an interpreter."""
@@ -169,7 +167,7 @@ class Executor(concurrent.futures.Executor):
                 self._variants[key] = Executor(self.client, **self._arguments | options)
             return self._variants[key]
 
-    def put(self, value: Value) -> Stored[Value]:
+    def put[Value](self, value: Value) -> Stored[Value]:
         """Store a value, and return a handle to pass as an argument instead of the value.
 
         The value is pickled only once. The calls of one process receive the same object, so they must not modify it.
@@ -178,7 +176,7 @@ class Executor(concurrent.futures.Executor):
         self._require_open()
         return pickling.put(value, self._jobs.references())
 
-    def submit(self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
+    def submit[Value](self, fn: Callable[..., Value], /, *args: Any, **kwargs: Any) -> Future[Value]:
         """Pickle a call and return its future. A background thread submits it, and short calls can share a job.
 
         A future anywhere in the arguments is a dependency, and the function receives its value. If that call does not
@@ -221,7 +219,7 @@ class Executor(concurrent.futures.Executor):
             self._dispatcher.add(call)
         return future
 
-    def rerun(
+    def rerun[Value](
         self, future: Future[Value], *, memory: int | str | None = None, time: float | str | None = None
     ) -> Future[Value]:
         """Repeat a call of `submit` that failed or was cancelled, with the calls that it needs, and return its future.
@@ -234,7 +232,7 @@ class Executor(concurrent.futures.Executor):
         return reruns.repeat_failed(future, limits)
 
     @overload
-    def map(
+    def map[Value](
         self,
         fn: Callable[..., Value],
         *iterables: Iterable[Any],
@@ -246,7 +244,7 @@ class Executor(concurrent.futures.Executor):
     ) -> Results[Value]: ...
 
     @overload
-    def map(
+    def map[Value](
         self,
         fn: Callable[..., Value],
         *iterables: Iterable[Any],
@@ -307,7 +305,7 @@ class Executor(concurrent.futures.Executor):
         has_many_uploads = self._warm is not None or self._jobs.has_subsets
         return map_plan.storing_large(items, references) if has_many_uploads else items
 
-    def map_futures(self, fn: Callable[..., Value], *iterables: Iterable[Any]) -> list[Future[Value]]:
+    def map_futures[Value](self, fn: Callable[..., Value], *iterables: Iterable[Any]) -> list[Future[Value]]:
         """Submit a call for each item, and return their futures."""
         return [self.submit(fn, *args) for args in zip(*iterables, strict=False)]
 
@@ -499,7 +497,7 @@ class Executor(concurrent.futures.Executor):
         if self._is_shut_down:
             raise RuntimeError("cannot schedule new futures after shutdown")
 
-    def _track(self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
+    def _track[Value](self, future: Future[Value], *, is_own: bool = True) -> Future[Value]:
         with self._lock:
             self._unfinished[future] = is_own
         future._on_done = self._forget

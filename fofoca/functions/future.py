@@ -5,7 +5,7 @@ import sys
 import threading
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from fofoca.client import Job
 from fofoca.errors import InvalidArgument, ResultLost
@@ -14,10 +14,8 @@ from fofoca.functions.driver import event, graph, wait_until
 from fofoca.functions.machine.model import Call, Outcome
 from fofoca.functions.unread_errors import UnreadErrors
 
-Value = TypeVar("Value")
 
-
-class Future(concurrent.futures.Future[Value]):
+class Future[Value](concurrent.futures.Future[Value]):
     """The result of a call. Unlike a standard future, it can be awaited, and cancelled while it is running.
 
     A value above 1 MiB stays in the cluster until `result` downloads it.
@@ -172,6 +170,6 @@ def _load_before(callback: Callable[[Any], object], future: Any) -> None:
         threading.Thread(target=load, name="fofoca-download", daemon=True).start()
 
 
-def as_completed(futures: Iterable[Future[Value]], timeout: float | None = None) -> Iterator[Future[Value]]:
+def as_completed[Value](futures: Iterable[Future[Value]], timeout: float | None = None) -> Iterator[Future[Value]]:
     """Like `concurrent.futures.as_completed`, but type checkers accept `id` and `job` of the yielded futures."""
     return cast("Iterator[Future[Value]]", concurrent.futures.as_completed(futures, timeout))

@@ -6,7 +6,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 from fofoca.client import Job
 from fofoca.errors import InvalidArgument, JobFailed, OutOfMemory
@@ -17,9 +17,6 @@ from fofoca.functions.machine.model import Call, Content, Outcome, Piece
 from fofoca.functions.payload import decode_results
 from fofoca.functions.unread_errors import UnreadErrors
 from fofoca.functions.worker.supervisor import CRASH, OUT_OF_MEMORY
-
-Value = TypeVar("Value")
-
 
 Pieces = queue.SimpleQueue[Piece | None]
 """The outcomes of one or more batches. None marks the end of each batch."""
@@ -121,7 +118,7 @@ def _unpack(piece: Piece) -> tuple[list[Any], list[BaseException]]:
     return values[piece.skip :], [error] * max(1, piece.calls - first_failed)
 
 
-class Results(Iterator[Value]):
+class Results[Value](Iterator[Value]):
     """The iterator that `Executor.map` returns.
 
     `job` is the array job. It is None if there were no calls, or if they run on warm workers. As with the standard

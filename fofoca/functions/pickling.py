@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from functools import lru_cache
 from pathlib import Path, WindowsPath
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
-from typing import IO, Any, Generic, TypeVar
+from typing import IO, Any
 from weakref import WeakSet
 
 import cloudpickle
@@ -27,8 +27,6 @@ from fofoca.functions.worker.initializer import assigned_globals
 from fofoca.functions.worker.main_names import NAMED_TYPES
 from fofoca.local_system import IS_WINDOWS
 
-Value_co = TypeVar("Value_co", covariant=True)
-
 LARGE_BYTES = 128 << 10
 OBJECTS_MAX = 32
 """The number of objects after which further ones stay in the pickle, because a job has at most 64 uploads."""
@@ -41,7 +39,7 @@ _sent_classes: WeakSet[type] = WeakSet()
 
 
 @dataclass(frozen=True, eq=False)
-class Stored(Generic[Value_co]):
+class Stored[Value_co]:
     """A value that `Executor.put` has stored. A call receives the value instead of this handle."""
 
     _name: str
@@ -105,7 +103,7 @@ def small(data: bytes, references: References) -> bytes:
     return dumps(_Indirect(references.add(data)), references=references)
 
 
-def put(value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
+def put[Value_co](value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
     """Store a value, and return its handle."""
     references.is_put = True
     name = references.add(dumps(value, references=references))

@@ -2,15 +2,13 @@
 
 import concurrent.futures
 from collections.abc import Mapping
-from typing import Any, TypeVar
+from typing import Any
 
 from fofoca.errors import InvalidArgument
 from fofoca.functions.future import Future
 
-Value = TypeVar("Value")
 
-
-def repeat_failed(future: Future[Value], limits: Mapping[str, object]) -> Future[Value]:
+def repeat_failed[Value](future: Future[Value], limits: Mapping[str, object]) -> Future[Value]:
     """Return the future of a call's latest repetition. `limits` apply to the calls that have failed themselves."""
     pending = [_latest(future)]
     expanded = set[Future[Any]]()
@@ -34,7 +32,7 @@ def repeat_failed(future: Future[Value], limits: Mapping[str, object]) -> Future
     return _latest(future)
 
 
-def _latest(future: Future[Value]) -> Future[Value]:
+def _latest[Value](future: Future[Value]) -> Future[Value]:
     while future._repetition is not None:
         future = future._repetition
     return future

@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from fofoca import files
-from fofoca.api import Decoded, Request
+from fofoca.api import Request
 from fofoca.archives import extract
 from fofoca.client import run_blocking
 from fofoca.documents import JobDocument, SourceBody
@@ -191,5 +191,5 @@ class WorkerFiles(NamedTuple):
             reason = output.errors.decode(errors="replace").strip() or f"exit code {output.exit_code}"
             raise ClientError(f"Cannot transfer a result in the worker {self.job_id}: {reason}.")
 
-    def _call(self, request: Request[Decoded]) -> ApiResponse[Decoded]:
+    def _call[Decoded](self, request: Request[Decoded]) -> ApiResponse[Decoded]:
         return run_blocking(self.cluster, self.cluster.call(request, until=time.monotonic() + RETRY_S))

@@ -13,9 +13,9 @@ A connection to another machine always uses TLS, also if its address begins with
 import json
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, cast
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
 
-from fofoca.api import READ_TIMEOUT_S, Decoded, Request, target
+from fofoca.api import READ_TIMEOUT_S, Request, target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent, PermissionDenied
 from fofoca.routes import ResponseApi
 from fofoca.transport.http_connection import BadResponse, Connection, Response
@@ -67,7 +67,7 @@ VerifierKey = tuple[AgentAddress, str | None, str | None]
 Verifiers = dict[VerifierKey, "Verifier"]
 
 
-class ApiResponse(NamedTuple, Generic[Decoded]):
+class ApiResponse[Decoded = object](NamedTuple):
     """A complete response from an agent."""
 
     status: int
@@ -292,10 +292,10 @@ class Agents(ResponseApi):
             prompt.warn(relayed(warning))
         return response
 
-    def post_bytes(self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
+    def post_bytes[Decoded](self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
         return self._request("POST", request.target, body, READ_TIMEOUT_S, BYTES)
 
-    def put_stream(
+    def put_stream[Decoded](
         self, request: Request[Decoded], chunks: Iterable[bytes], read_timeout_s: float
     ) -> ApiResponse[Decoded]:
         """Send a body of unknown length with chunked transfer encoding."""

@@ -29,7 +29,7 @@ from node.api.cluster.metrics import Monitoring, NodeCollector
 from node.api.framework import forward, forwarded_requests, problems
 from node.api.framework.providers import Providers
 from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
-from node.api.framework.routes import CALLS, ROUTES, CallRequest, CallResponse, Receiver, Resource
+from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
 from node.api.jobs import (
@@ -90,7 +90,7 @@ def build(services: Services, providers: Providers) -> ASGIApp:
     return app
 
 
-async def _receive(
+async def _receive[CallRequest, CallResponse](
     services: Services, receiver: Receiver[CallRequest, CallResponse], _sender: str, request: CallRequest
 ) -> CallResponse:
     return await receiver(services, request)

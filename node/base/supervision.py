@@ -13,7 +13,7 @@ Arguments = TypeVarTuple("Arguments")
 log = logs.get("agent")
 
 
-def start_supervised(
+def start_supervised[*Arguments](
     nursery: trio.Nursery, run: Callable[[*Arguments], Awaitable[None]], *arguments: *Arguments
 ) -> None:
     """Start a task that is logged and restarted whenever it raises an exception.

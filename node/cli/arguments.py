@@ -3,7 +3,7 @@
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 from click.shell_completion import CompletionItem
@@ -24,7 +24,6 @@ if TYPE_CHECKING:
     from fofoca.transport.agents import Agents
 
 JOB_ID_MAX = 2**63 - 1
-T = TypeVar("T")
 
 
 _NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,/-]*)?", re.DOTALL)
@@ -43,7 +42,7 @@ def with_job_id(text: str, *, only_reads: bool) -> str:
     return f"{find(name)}{task_suffix}"
 
 
-class JobReference(click.ParamType[T]):
+class JobReference[T](click.ParamType[T]):
     """The base of the parameter types that accept a job's ID, its name or `last`."""
 
     name = "job"

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar, cast
+from typing import cast
 
 import click
 
@@ -16,10 +16,9 @@ from node.command_support.job_actions import Action, JobResult, change_jobs
 
 UNAUTHORIZED = 401
 CONFLICT = 409
-T = TypeVar("T")
 
 
-def for_each(targets: Iterable[T], action: Callable[[T], object]) -> None:
+def for_each[T](targets: Iterable[T], action: Callable[[T], object]) -> None:
     """Call `action` on each target and report failures. `action` returns False if it has already reported that there
     was nothing to do.
 
@@ -55,7 +54,7 @@ def change_each(
 ) -> None:
     """Cancel, hold or release jobs in bulk. `on_result` reports a failure like the action of `for_each`."""
 
-    def send(request: Request[T]) -> T:
+    def send[T](request: Request[T]) -> T:
         return cast("T", agents.request(request.method, request.target, request.body).json())
 
     results = change_jobs(send, action, [str(job.selector) for job in jobs])

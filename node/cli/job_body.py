@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from pathlib import Path
-from typing import Any, Literal, TypeVar, overload
+from typing import Any, Literal, overload
 
 import click
 
@@ -39,8 +39,6 @@ DOUBTFUL_TIME_MAX_S = 60
 """The largest time limit without a unit that probably means minutes, as it does in Slurm."""
 SYNCED = "synced"
 """The key of the context's `meta` for `is_synced`."""
-
-Response = TypeVar("Response")
 
 
 @overload
@@ -115,7 +113,7 @@ def with_submitter(body: dict[str, Any], directory: Path, export: str | None = N
     return body
 
 
-def send(request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) -> Response:
+def send[Response](request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) -> Response:
     """Submit a job, a schedule or a workflow. If the node requires a copy of the directory, send that too."""
     try:
         response = send_with_sizing(request, body)

@@ -2,7 +2,7 @@
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fofoca.documents import FoundJobDocument, SearchDocument, WorkflowListDocument
 from node.cli import output
@@ -15,10 +15,10 @@ if TYPE_CHECKING:
 
 COUNT_MAX = 100_000
 
-Result = TypeVar("Result", SearchDocument, WorkflowListDocument)
 
-
-def complete_result(request: Callable[[], ApiResponse[Result]]) -> ApiResponse[Result]:
+def complete_result[Result: (SearchDocument, WorkflowListDocument)](
+    request: Callable[[], ApiResponse[Result]],
+) -> ApiResponse[Result]:
     """Repeat a request until the agent has indexed the whole archive."""
     while True:
         response = request()

@@ -13,7 +13,6 @@ from click.shell_completion import CompletionItem
 from node.base.errors import ClientError
 
 if TYPE_CHECKING:
-    from fofoca.api import Decoded
     from fofoca.documents import JobSummaryDocument
     from fofoca.transport.agents import Agents, ApiResponse
 
@@ -21,7 +20,7 @@ SHOWN_MAX = 200
 REQUEST_TIMEOUT_S = 2.0
 
 
-def _fetch(request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
+def _fetch[Decoded](request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
     from node.command_support import connect
     from node.command_support.exit_codes import CommandError
 

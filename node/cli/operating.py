@@ -5,7 +5,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -27,7 +27,6 @@ from node.operations.program import FAILED, Activity, Pause, Program, call
 from node.operations.services import follow, require_deployed, summary
 
 WAIT_S = 2
-T = TypeVar("T")
 
 
 def operate(request: Request[OperationDocument]) -> None:
@@ -94,7 +93,7 @@ def wait_for_service(
             lab_urls.print_urls(status)
 
 
-def evaluate(program: Program[T], *, has_responded: bool = False) -> T:
+def evaluate[T](program: Program[T], *, has_responded: bool = False) -> T:
     """Perform the effects of a program over HTTP, and return its result. Raises ApiProblem or CommandError.
 
     Queries are retried while an agent restarts, once one has responded.

@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import wraps
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Literal, TextIO, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TextIO
 
 from fofoca.documents import AmountsDocument
 from fofoca.warning_kinds import as_delay, relayed
@@ -25,7 +25,9 @@ _COLOURS = {
     "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90", "asleep": "90",
 }  # fmt: skip
 if TYPE_CHECKING:
-    from typing_extensions import ReadOnly, TypedDict
+    from typing import ReadOnly
+
+    from typing_extensions import TypedDict
 
     from fofoca.transport.agents import ApiResponse
 
@@ -35,7 +37,6 @@ if TYPE_CHECKING:
         warnings: ReadOnly[Sequence[str]]
 
 
-Item = TypeVar("Item")
 GAP = "  "
 MIN_COLUMN_WIDTH = 12
 _BAR = "▏▎▍▌▋▊▉█"
@@ -70,7 +71,7 @@ def json_option(
     return declare
 
 
-class Table(Generic[Item]):
+class Table[Item]:
     """A function that prints items as a table.
 
     Each keyword names a column, and computes its cell from an item. The column `_` has no heading.
@@ -227,7 +228,7 @@ def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
         print(f"fofoca: {headers[HISTORY_HEADER]}", file=sys.stderr)
 
 
-def note_absent(response: ApiResponse[Item]) -> Item:
+def note_absent[Item](response: ApiResponse[Item]) -> Item:
     """Print the unreachable and the sleeping hosts whose data a response lacks, and return its document."""
     if response.missing:
         print_warning(as_delay(f"No response from {response.missing}. Data that is stored only there is not included."))

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from http import HTTPStatus
 
-from fofoca.api import Decoded, Request
+from fofoca.api import Request
 from fofoca.documents import TransferBody, TransferDocument
 from fofoca.local_system import known_signals
 from fofoca.routes import API
@@ -104,7 +104,7 @@ class Transfer:
         if self.status["state"] != "succeeded":
             raise CommandError(f"Cannot {self._action}: {printable(self.status['error']).rstrip('.')}.", TASK_FAILED)
 
-    def _post(self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
+    def _post[Decoded](self, request: Request[Decoded], body: bytes) -> ApiResponse[Decoded]:
         return _with_retries(lambda: self._agents.post_bytes(request, body))
 
     def _show(self, size_bytes: int) -> None:
@@ -147,7 +147,7 @@ def _keep_alive(agents: Agents, transfer: Transfer, done: threading.Event) -> No
             print(f"fofoca: Lost contact with the volume's node: {error}", file=sys.stderr)
 
 
-def _with_retries(request: Callable[[], ApiResponse[Decoded]]) -> ApiResponse[Decoded]:
+def _with_retries[Decoded](request: Callable[[], ApiResponse[Decoded]]) -> ApiResponse[Decoded]:
     deadline_s = time.monotonic() + RETRY_TIMEOUT_S
     while True:
         try:

@@ -17,7 +17,7 @@ file. The default is the host's trust store.
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from fofoca.discovery import CONTEXT, Preferences, Selection, read_preferences, select_agents, uses_lab
 from fofoca.discovery import IN_LAB as IN_LAB
@@ -30,13 +30,12 @@ from node.command_support.risk_prompt import TERMINAL
 if TYPE_CHECKING:
     import click
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 
 _verifiers: Verifiers = {}
 """A command creates many clients, but verifies each agent only once."""
 
 
-def connection_options(function: Function) -> Function:
+def connection_options[Function: Callable[..., Any]](function: Function) -> Function:
     """Add --node-api, --ca-file and --accept-risk to a command that connects to an agent.
 
     The values are not passed to the command. `agents` applies them. The help omits --accept-risk, because a refusal

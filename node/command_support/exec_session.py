@@ -8,7 +8,7 @@ import contextlib
 import threading
 import time
 from collections.abc import Callable, Iterator
-from typing import TypeVar, Unpack
+from typing import Unpack
 
 from fofoca.documents import ControlBody, ExecBody
 from fofoca.routes import API
@@ -20,12 +20,11 @@ WAIT_S = 20.0
 RETRY_S = 0.2
 RETRY_S_MAX = 2.0
 RETRY_TIMEOUT_S = 30
-Result = TypeVar("Result")
 UNREACHABLE_STATUSES = (502, 503, 504)
 """HTTP statuses that mean that the agent, or the agent it forwards to, is temporarily unreachable."""
 
 
-def retry_while_unreachable(send_request: Callable[[], Result], timeout_s: float) -> Result:
+def retry_while_unreachable[Result](send_request: Callable[[], Result], timeout_s: float) -> Result:
     """Repeat a request for up to `timeout_s` while the agent, or the agent that it forwards to, is unreachable."""
     deadline_s = time.monotonic() + timeout_s
     pause_s = RETRY_S

@@ -1,15 +1,13 @@
 """Send requests to agents of release 0.8, which commands can meet during an upgrade."""
 
 from collections.abc import Callable
-from typing import Any, TypeVar
+from typing import Any
 
 from node.base.errors import ApiProblem
 from scheduler.model.released_reasons import is_unknown_field
 
-T = TypeVar("T")
 
-
-def send_with_sizing(send: Callable[[Any], T], body: Any) -> T:
+def send_with_sizing[T](send: Callable[[Any], T], body: Any) -> T:
     """Send a request body. If the agent does not support its `sizing`, send it again in the earlier form."""
     try:
         return send(body)

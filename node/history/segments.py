@@ -6,7 +6,6 @@ from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import count
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -36,8 +35,6 @@ LOCATED_S = 1.0
 SUSPECT_S = 30.0
 """How long the other holders are preferred to a node whose read has failed."""
 
-T = TypeVar("T")
-Request = TypeVar("Request")
 
 log = logs.get("history")
 
@@ -105,7 +102,7 @@ class Segments:
             raise SegmentUnavailable
         return bytes(content)
 
-    async def _call_holder(self, digest: str, method: Method[Request, T], request: Request) -> T:
+    async def _call_holder[Request, T](self, digest: str, method: Method[Request, T], request: Request) -> T:
         tried: set[str] = set()
         has_located = trio.current_time() - self._missed_s.get(digest, -inf) < LOCATED_S
         while True:
@@ -234,7 +231,7 @@ class Segments:
         except NotFound:
             return False
 
-    async def _read_local(self, digest: str, read: Callable[[Path], T]) -> T:
+    async def _read_local[T](self, digest: str, read: Callable[[Path], T]) -> T:
         """Call `read` in a thread. SQLite does not detect all damage, so the digest is checked on first use."""
         path = self._directory / digest
 

@@ -67,9 +67,7 @@ def parse_build_request(body: bytes) -> BuildRequest:
     return request
 
 
-async def build(
-    request: BuildRequest, target: Path, scratch: Path, settings: ImagesSection
-) -> AsyncGenerator[str, None]:
+async def build(request: BuildRequest, target: Path, scratch: Path, settings: ImagesSection) -> AsyncGenerator[str]:
     """Build a root file system tar at `target`, and yield mmdebstrap's progress messages.
 
     `scratch` is created as the working directory. Raises ImageError if mmdebstrap is missing, fails or times out. Its

@@ -106,7 +106,7 @@ class ImageSpace:
         self.expendable: Callable[[str], Awaitable[bool]] = _never
 
     @asynccontextmanager
-    async def reserve(self, size_bytes: int) -> AsyncGenerator[None, None]:
+    async def reserve(self, size_bytes: int) -> AsyncGenerator[None]:
         """Reserve space for an image that is about to be stored. Raises NoSpace if eviction cannot free enough."""
         async with self._eviction_lock:
             if size_bytes:

@@ -208,7 +208,7 @@ class ImageExchange:
         )
         return image
 
-    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
+    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image]:
         """Build an image on this node and replicate its name. Yields progress messages and then the image."""
         await self._require_new_name(f"{name}:{tag}")
         async with aclosing(self.store.build(f"{name}:{tag}", request, self.settings)) as steps:

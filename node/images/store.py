@@ -17,7 +17,7 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -57,8 +57,6 @@ SHARING_IMAGES_MAX = 32
 EXPORT = "an export"
 
 log = logs.get("images")
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -273,9 +271,7 @@ class ImageStore:
                 self._stored[digest] = metadata
                 self._notify_subscribers()
 
-    async def build(
-        self, name: str, request: BuildRequest, settings: ImagesSection
-    ) -> AsyncGenerator[str | Image, None]:
+    async def build(self, name: str, request: BuildRequest, settings: ImagesSection) -> AsyncGenerator[str | Image]:
         """Build an image and store it under NAME[:TAG]. Yields progress messages and then the image."""
         image_name = parse_image_name(name)
         archive = self._new_path("tar")
@@ -344,7 +340,7 @@ class ImageStore:
             self._saved_bytes -= retained_bytes
         await _run_in_thread_shielded(partial(shutil.rmtree, trash_path, ignore_errors=True))  # retried on startup
 
-    async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes, None]:
+    async def export(self, digest: str, offset: int = 0) -> AsyncGenerator[bytes]:
         """Yield the canonical tar from `offset` onward, in chunks of about 1 MiB. The image is acquired meanwhile."""
         self.acquire(digest, EXPORT)
         try:
@@ -488,7 +484,7 @@ class ImageStore:
         return self._incoming / f"{next(self._serial)}.{suffix}"
 
 
-async def _run_in_thread_shielded(work: Callable[[], T]) -> T:
+async def _run_in_thread_shielded[T](work: Callable[[], T]) -> T:
     """Run `work` in a thread, shielded from cancellation."""
     result: list[T] = []
     with trio.CancelScope(shield=True):

@@ -5,7 +5,6 @@ import sqlite3
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import closing
 from pathlib import Path
-from typing import TypeAlias
 
 import trio
 
@@ -17,7 +16,7 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite import database_file
 
 CHUNK_BYTES = 1 << 20
-CopyLedger: TypeAlias = Callable[[Path, LedgerOrigin], Awaitable[None]]
+type CopyLedger = Callable[[Path, LedgerOrigin], Awaitable[None]]
 
 
 class LedgerBackups:
@@ -35,7 +34,7 @@ class LedgerBackups:
         self._path.unlink(missing_ok=True)  # left by an agent killed during a backup
         self._lock = trio.Lock()
 
-    async def make(self, *, for_clients: bool = False) -> AsyncGenerator[bytes, None]:
+    async def make(self, *, for_clients: bool = False) -> AsyncGenerator[bytes]:
         """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure.
 
         With `for_clients`, the copy is validated and its rows are reduced. Damage then raises Conflict.
@@ -67,7 +66,7 @@ def _prepare_for_clients(path: Path) -> None:
         raise database_file.to_ledger_error(path, error) from error
 
 
-async def _chunks(file_fd: int) -> AsyncGenerator[bytes, None]:
+async def _chunks(file_fd: int) -> AsyncGenerator[bytes]:
     try:
         while chunk := await trio.to_thread.run_sync(os.read, file_fd, CHUNK_BYTES):
             yield chunk

@@ -19,7 +19,7 @@ before the next migration.
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from math import inf
-from typing import TYPE_CHECKING, Protocol, TypeAlias
+from typing import TYPE_CHECKING, Protocol
 
 import msgspec
 import trio
@@ -60,7 +60,7 @@ FINAL_ROWS_MAX = 100
 ROUNDS_MAX = 50
 RETRY_S = 5.0
 
-OpenEtcd: TypeAlias = "Callable[[EtcdAccess], Awaitable[EtcdLedger]]"
+type OpenEtcd = Callable[[EtcdAccess], Awaitable[EtcdLedger]]
 
 log = logs.get("ledger")
 

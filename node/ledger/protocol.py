@@ -11,12 +11,12 @@ ledger acts as a write-ahead record of their state.
 """
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import NamedTuple, Protocol
 
 from node.base.errors import Conflict, NodeError
 from scheduler.model.actions import Change, Delete, Put
 
-Content: TypeAlias = Mapping[str, Mapping[str, bytes]]
+type Content = Mapping[str, Mapping[str, bytes]]
 
 TABLE_NAME_BYTES_MAX = 64
 KEY_BYTES_MAX = 512

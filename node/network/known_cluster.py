@@ -8,7 +8,6 @@ trust.
 import os
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -33,7 +32,6 @@ STATUSES_FILE = "statuses"
 INSTANCES_FILE = "instances"
 DRAINING_FILE = "draining"
 UIDS_FILE = "uids"
-T = TypeVar("T")
 
 
 class KnownCluster(msgspec.Struct, frozen=True):
@@ -50,7 +48,7 @@ def read(directory: Path) -> tuple[KnownCluster, Routes, AddressRoutes]:
     return _load(directory / FILE, KnownCluster) or KnownCluster(), dict(routes or ()), addresses or {}
 
 
-def _load(path: Path, type_: type[T]) -> T | None:
+def _load[T](path: Path, type_: type[T]) -> T | None:
     try:
         return msgspec.json.decode(path.read_bytes(), type=type_)
     except FileNotFoundError, msgspec.MsgspecError:

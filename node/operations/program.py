@@ -2,7 +2,7 @@
 
 from abc import abstractmethod
 from collections.abc import Callable, Generator, Sequence
-from typing import Any, ClassVar, NamedTuple, TypeVar
+from typing import Any, ClassVar, NamedTuple
 
 import msgspec
 
@@ -19,7 +19,6 @@ TEMPORARY = "try-again"
 PATIENCE_S = 600.0
 """How long a step is retried while a node is unreachable or a volume is locked."""
 RETRY_S = 2.0
-T = TypeVar("T")
 Memo = dict[str, Any]
 """The results that the steps of an operation store for later steps."""
 Definition = dict[str, Any]
@@ -39,7 +38,7 @@ class Activity(NamedTuple):
 
 
 Effect = Request | Pause | Activity | Line
-Program = Generator[Effect, Any, T]
+type Program[T] = Generator[Effect, Any, T]
 
 
 class Step(msgspec.Struct, frozen=True, kw_only=True, tag=True, omit_defaults=True):
@@ -74,7 +73,7 @@ class Plan(NamedTuple):
     """The project that the steps deploy or roll back."""
 
 
-def call(request: Request[T]) -> Program[T]:
+def call[T](request: Request[T]) -> Program[T]:
     """Send an API request, and return its decoded response. Raises ApiProblem."""
     response: T = yield request
     return response
@@ -112,7 +111,7 @@ def is_temporary(error: ApiProblem) -> bool:
     return error.status in (502, 503, 504) or error.code == TEMPORARY
 
 
-def patiently(attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:
+def patiently[T](attempt: Callable[[], Program[T]], *, forever: bool = False) -> Program[T]:
     """Run a program, and repeat it after temporary errors. Raises the last ApiProblem after `PATIENCE_S`."""
     first_retry_s = None
     reported = ""
@@ -138,7 +137,7 @@ def perform(step: Step, memo: Memo) -> Program[None]:
     return patiently(lambda: step.perform(memo), forever=step.when is not When.SUCCESS)
 
 
-def unless_missing(request: Request[T]) -> Program[T | None]:
+def unless_missing[T](request: Request[T]) -> Program[T | None]:
     """Send a request. Return None if its object does not exist, as after an earlier attempt of a removal."""
     try:
         return (yield from call(request))

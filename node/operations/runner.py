@@ -7,7 +7,7 @@ import zlib
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cache, partial
-from typing import Any, TypeVar, Union
+from typing import Any, Union
 
 import msgspec
 import trio
@@ -49,7 +49,6 @@ CHECK_S = 1.0
 RETRY_S = 1.0
 EXPIRY_CHECK_S = 3600.0
 LINES_PER_CLAIM = 10**6
-T = TypeVar("T")
 
 log = logs.get("operations")
 
@@ -86,7 +85,7 @@ class Output:
         self.on_change()
 
 
-async def drive(program: Program[T], send: Send, caller: Caller, output: Output) -> T:
+async def drive[T](program: Program[T], send: Send, caller: Caller, output: Output) -> T:
     """Perform the effects of a program, and return its result. Raises its ApiProblem."""
     resume: Callable[[], Any] = partial(program.send, None)
     while True:

@@ -10,7 +10,7 @@ from typing import NamedTuple
 import msgspec
 
 from node.peers.fan_out import Targets
-from node.peers.method import Method, Request, msgpack
+from node.peers.method import Method, msgpack
 from node.peers.rpc import UNKNOWN_METHOD, Peers
 from scheduler.queries.dependencies import DataKind
 
@@ -96,7 +96,7 @@ class Dependents:
         """Make every node encrypt its workloads' secrets with its primary key, and return the workloads that remain."""
         return await self._collect(REENCRYPT_METHOD, None, REENCRYPT_TIMEOUT_S)
 
-    async def _collect(
+    async def _collect[Request](
         self, method: Method[Request, Labels], request: Request, timeout_s: float = QUERY_TIMEOUT_S
     ) -> Findings:
         nodes = [self._peers.name, *self._alive()]

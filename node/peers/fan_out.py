@@ -1,16 +1,14 @@
 """Send one request to several nodes, and account for every node that has not contributed to the result."""
 
 from collections.abc import Awaitable, Callable, Iterable, Sequence
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
 from node.base import logs
 from node.base.errors import NodeError
 
-T = TypeVar("T")
-
-CallNodes = Callable[[Iterable[str], Callable[[str], Awaitable[T | None]]], Awaitable[dict[str, T | None]]]
+type CallNodes[T] = Callable[[Iterable[str], Callable[[str], Awaitable[T | None]]], Awaitable[dict[str, T | None]]]
 """The type of `call_all` and its replacements, for calls that return None if a node does not respond."""
 
 log = logs.get("peers")
@@ -24,7 +22,7 @@ class Targets(NamedTuple):
     sleeping: Sequence[str] = ()
 
 
-class Responses(NamedTuple, Generic[T]):
+class Responses[T](NamedTuple):
     """The result of `fan_out`.
 
     `values`: the responses by node, in the order of the names.
@@ -39,7 +37,7 @@ class Responses(NamedTuple, Generic[T]):
     errors: dict[str, NodeError]
 
 
-async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
+async def call_all[T](nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) -> dict[str, T]:
     """Run `call` for all nodes concurrently, and return the results by node. Use `fan_out` if a call can fail."""
     results: dict[str, T] = {}
 
@@ -52,7 +50,7 @@ async def call_all(nodes: Iterable[str], call: Callable[[str], Awaitable[T]]) ->
     return results
 
 
-async def fan_out(
+async def fan_out[T](
     nodes: Targets | Iterable[str], call: Callable[[str], Awaitable[T | None]], call_nodes: CallNodes[T] = call_all
 ) -> Responses[T]:
     """Call the reachable nodes concurrently. A node is silent if its call raises NodeError or returns None.

@@ -21,7 +21,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 import msgspec
 import trio
@@ -63,7 +63,7 @@ WAITING_KEY: Final = "waiting"
 NAME_CHECK_BACKOFF_MIN_S = 0.2
 NAME_CHECK_BACKOFF_MAX_S = 5.0
 
-Notification: TypeAlias = MemberChanged | StateChanged | NameConflict
+type Notification = MemberChanged | StateChanged | NameConflict
 
 logger = logging.getLogger("fofoca.gossip")
 

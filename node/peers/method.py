@@ -3,20 +3,16 @@
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Generic, TypeVar, overload
+from typing import Any, overload
 
 import msgspec
 
 from scheduler.model.migrations import upgrade
 from scheduler.model.spec_converter import contains_specs
 
-T = TypeVar("T")
-Request = TypeVar("Request")
-Response = TypeVar("Response")
-
 
 @dataclass(frozen=True)
-class Codec(Generic[T]):
+class Codec[T]:
     """The form of a value on the wire. `decode` raises ValueError or msgspec.DecodeError for malformed input."""
 
     encode: Callable[[T], bytes]
@@ -24,7 +20,7 @@ class Codec(Generic[T]):
 
 
 @dataclass(frozen=True)
-class Method(Generic[Request, Response]):
+class Method[Request, Response]:
     """A call between nodes. The previous release depends on its name and on the bytes that its codecs produce."""
 
     name: str
@@ -35,7 +31,7 @@ class Method(Generic[Request, Response]):
 
 
 @overload
-def msgpack(kind: type[T]) -> Codec[T]: ...
+def msgpack[T](kind: type[T]) -> Codec[T]: ...
 @overload
 def msgpack(kind: object) -> Codec[Any]: ...
 def msgpack(kind: Any) -> Codec[Any]:
@@ -56,7 +52,7 @@ def msgpack(kind: Any) -> Codec[Any]:
     return Codec(msgspec.msgpack.encode, decode)
 
 
-def optional(codec: Codec[T]) -> Codec[T | None]:
+def optional[T](codec: Codec[T]) -> Codec[T | None]:
     """Extend a codec that never produces empty bytes, so that empty bytes stand for None."""
 
     def encode(value: T | None) -> bytes:

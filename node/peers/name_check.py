@@ -7,7 +7,6 @@ nothing responds at the old address.
 import random
 import secrets
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -22,8 +21,6 @@ TIMEOUT_S = 1.0
 STRAGGLER_WAIT_S = 0.05
 """Time to wait for further responses after the first. Responses rarely differ."""
 CONTACTS_MAX = 16
-
-T = TypeVar("T")
 
 
 class NameInfo(msgspec.Struct, frozen=True):
@@ -79,7 +76,7 @@ class NameCheck:
         return next((address for address, confirmed in results.items() if confirmed), None)
 
 
-async def _query_all(
+async def _query_all[T](
     contacts: Iterable[Address], make_request: Callable[[], bytes], read: Callable[[bytes, bytes], T]
 ) -> dict[Address, T]:
     """Query all contacts concurrently, and return the responses that arrive in time, by address."""

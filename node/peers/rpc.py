@@ -17,7 +17,6 @@ import time
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -40,7 +39,7 @@ from node.base.errors import (
 from node.peers.changes import ClockTime, RemoteClocks, no_response, unconfirmed
 from node.peers.connections import ConnectionPool
 from node.peers.fan_out import Responses, Targets, fan_out
-from node.peers.method import Method, Request, Response
+from node.peers.method import Method
 from node.peers.state_digest import StateDigest
 from scheduler.model.encoding import UNCONVERTED, Encoder
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
@@ -59,7 +58,6 @@ EXPIRED = "expired"
 
 Handler = Callable[[str, bytes], Awaitable[bytes]]
 
-T = TypeVar("T")
 
 log = logs.get("peers")
 
@@ -170,7 +168,9 @@ class Peers:
 
     # --- Outgoing calls
 
-    async def call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+    async def call[Request, Response](
+        self, node: str, method: Method[Request, Response], request: Request, timeout_s: float
+    ) -> Response:
         """Call a method on a node and return its result.
 
         Raises PeerUnreachable if there is no response, PeerRefused if the node rejects the call or its response is
@@ -184,7 +184,7 @@ class Peers:
         except (ValueError, msgspec.DecodeError) as error:
             raise PeerRefused(node, f"cannot decode its response to {method.name}: {error}") from None
 
-    async def call_each(
+    async def call_each[Request, Response](
         self, nodes: Targets | Iterable[str], method: Method[Request, Response], request: Request, timeout_s: float
     ) -> Responses[Response]:
         """Call a method on several nodes with `fan_out`."""
@@ -264,7 +264,7 @@ class Peers:
 
     # --- Incoming calls
 
-    def register(
+    def register[Request, Response](
         self, method: Method[Request, Response], handler: Callable[[str, Request], Awaitable[Response]]
     ) -> None:
         """Register `handler(sender, request)` for a method.

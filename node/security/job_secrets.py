@@ -1,7 +1,6 @@
 """Encrypt a job's secrets and configs at submission, and decrypt them on the node that runs the job."""
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 import msgspec
 
@@ -14,7 +13,6 @@ from scheduler.model.spec.files import SECRET_BYTES_MAX, Config, Files, Secret
 
 PURPOSE = "job secrets"
 _NO_FILES = Files()
-_Kind = TypeVar("_Kind", Secret, Config)
 
 
 class SecretUnreadable(NodeError):
@@ -57,7 +55,7 @@ class JobSecrets:
         """
         warnings: list[WarningText] = []
 
-        def current(secret: _Kind) -> _Kind:
+        def current[Kind: (Secret, Config)](secret: Kind) -> Kind:
             if not secret.stored:
                 return secret
             reference = msgspec.structs.replace(secret, sealed=b"")
@@ -93,7 +91,9 @@ class JobSecrets:
             return existing in (secret.sealed, self.reencrypt(owner, secret))
         return self._box.decrypt(existing, _context(owner, secret.path)) == secret.content
 
-    def _encrypt_one(self, owner: str, part: str, secret: _Kind, ciphertexts: Mapping[str, bytes]) -> _Kind:
+    def _encrypt_one[Kind: (Secret, Config)](
+        self, owner: str, part: str, secret: Kind, ciphertexts: Mapping[str, bytes]
+    ) -> Kind:
         field = f"{part} {secret.path[:64]}"
         if secret.stored and secret.content:
             raise InvalidValue(field, secret.stored[:63], "Specify either `content` or `stored`.")

@@ -12,7 +12,7 @@ from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes lon
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from time import monotonic, sleep, time
-from typing import TYPE_CHECKING, Any, TypeVar, cast
+from typing import TYPE_CHECKING, Any, cast
 
 from fofoca.api import JobSelector, QueryValue, Request, target
 from fofoca.documents import EventDocument, JobDocument, TaskDocument, WaitingDocument
@@ -29,7 +29,6 @@ if TYPE_CHECKING:
     from node.command_support.job_actions import Action, JobResult
     from node.slurm.jobs import ListedJob
 
-Result = TypeVar("Result")
 USERS_SOCKET = "/run/fofoca/api.sock"
 LAB_USERS = "FOFOCA_LAB_USERS"
 TIMEOUT_S = 60.0
@@ -78,7 +77,7 @@ class ClusterUnreachable(NodeError):
     """The agent or the job's home node is unreachable. The requested object may still exist."""
 
 
-def with_retries(send: Callable[[], Result], method: str, path: str = "") -> Result:
+def with_retries[Result](send: Callable[[], Result], method: str, path: str = "") -> Result:
     """Call `send`, retrying while the agent or home node is unreachable if the request is safe to repeat.
 
     Raises ClusterUnreachable when the retries are exhausted.
@@ -319,7 +318,7 @@ class AgentClient(DocumentApi):
     def _job_from(self, job: int, first: int) -> JobDocument:
         return self.get_job(job, first=first)
 
-    def get_once(self, request: Request[Result]) -> Result:
+    def get_once[Result](self, request: Request[Result]) -> Result:
         """Send a GET request without retries and return its JSON. Raises ApiProblem or AgentUnreachable."""
         document: Result = json.loads(self._request_once("GET", request.target, None))
         return document

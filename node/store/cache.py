@@ -5,7 +5,6 @@ from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -21,7 +20,6 @@ EXPIRY_INTERVAL_S = 60.0
 Listener = Callable[[Sequence[Record], Sequence[str]], None]
 """Receives the records of one kind that have changed, and the names of those that have expired."""
 
-T = TypeVar("T")
 
 log = logs.get("store")
 
@@ -61,7 +59,7 @@ class Cache:
                 log.exception("cannot use a cluster object; ignoring it until it is replaced", key=key)
             self.unusable[key] = str(error) or type(error).__name__
 
-    def deliver(self, objects: Mapping[str, T], receive: Callable[[list[T]], None]) -> None:
+    def deliver[T](self, objects: Mapping[str, T], receive: Callable[[list[T]], None]) -> None:
         """Pass objects, which are given by key, to `receive`. If that fails, pass them one by one."""
         try:
             receive(list(objects.values()))

@@ -6,7 +6,7 @@ Key rotation, pruning and backups read these declarations (see `maintenance.py`)
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from functools import cached_property
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -15,8 +15,6 @@ from node.security.secret_box import SecretBox
 from scheduler.queries.dependencies import DataKind
 
 VERSION_MAX = 1 << 53
-
-V = TypeVar("V")
 
 
 class Reference(NamedTuple):
@@ -28,7 +26,7 @@ class Reference(NamedTuple):
 
 
 @dataclass(frozen=True)
-class OwnVersion(Generic[V]):
+class OwnVersion[V]:
     """The encoding of structs that contain their name and a field `version`, and that represent their own removal.
 
     Nodes compare such entries outside the store too, for example when they move a volume. A new kind does not need it.
@@ -44,7 +42,7 @@ class OwnVersion(Generic[V]):
 
 
 @dataclass(frozen=True, eq=False)
-class Kind(Generic[V]):
+class Kind[V]:
     """A kind of object. `name` has no slash, and is part of the stored format. msgspec must support `type`."""
 
     name: str
@@ -131,7 +129,7 @@ def tombstone_lifetime_s(*, is_tombstone: bool) -> float:
     return TOMBSTONE_TTL_S if is_tombstone else 0.0
 
 
-def with_fields(value: V, /, **fields: object) -> V:
+def with_fields[V](value: V, /, **fields: object) -> V:
     """Return a copy of a struct in which some fields are replaced."""
     assert isinstance(value, msgspec.Struct)
     return msgspec.structs.replace(value, **fields)

@@ -1,7 +1,6 @@
 """The duties that concern all kinds of objects: key rotation, protection from pruning, and backups."""
 
 from collections.abc import Iterable
-from typing import TypeVar
 
 from cluster.store.quorum import GUARDS
 from cluster.store.replica import Record
@@ -9,8 +8,6 @@ from node.base import logs
 from node.store.kinds import Kind, Reference
 from node.store.store import OpenTable, Store
 from scheduler.queries.dependencies import DataKind
-
-V = TypeVar("V")
 
 log = logs.get("store")
 
@@ -72,7 +69,7 @@ def backed_up_records(store: Store) -> list[Record]:
     return [record for record in store.cache.replica.records() if record.kind not in omitted]
 
 
-def decodable(kind: Kind[V], records: Iterable[Record]) -> list[tuple[Record, V]]:
+def decodable[V](kind: Kind[V], records: Iterable[Record]) -> list[tuple[Record, V]]:
     """Return the existing objects of one kind among some records. Invalid records are logged and skipped."""
     objects = []
     for record in records:

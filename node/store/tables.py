@@ -9,7 +9,6 @@ await store.commit(hosts.change("n1", retire), hosts.change("n2", retire))
 
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import Generic, TypeVar
 
 from cluster.store.quorum import Change
 from cluster.store.replica import Record
@@ -19,10 +18,8 @@ from node.store.store import Receipt, Store
 
 __all__ = ["Kind", "Table"]
 
-V = TypeVar("V")
 
-
-class Table(Generic[V]):
+class Table[V]:
     """The objects of one kind, by name. Reads use the local replica. A kind with encrypted fields needs their `box`."""
 
     def __init__(self, store: Store, kind: Kind[V], box: SecretBox | None = None) -> None:

@@ -3,7 +3,7 @@
 Decoding creates new objects for each job's script, constraints and request, although a backlog has few different ones.
 """
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -11,7 +11,6 @@ KNOWN_BYTES_MAX = 2 << 20
 ENTRY_BYTES = 500
 """The approximate memory of a known value, in addition to its encoded form."""
 
-Record = TypeVar("Record", bound=msgspec.Struct)
 _encode = msgspec.msgpack.Encoder().encode
 
 
@@ -23,7 +22,7 @@ class EqualParts:
         self._known: dict[tuple[str, bytes], Any] = {}
         self._size_bytes = 0
 
-    def share(self, record: Record) -> Record:
+    def share[Record: msgspec.Struct](self, record: Record) -> Record:
         """Return an equal record that reuses the objects of earlier records."""
         if self._size_bytes > KNOWN_BYTES_MAX:
             self._known.clear()

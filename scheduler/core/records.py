@@ -35,7 +35,6 @@ meta         timelines          Timelines, as JSON. The job IDs that this ledger
 
 from collections.abc import Iterator, Mapping
 from functools import cache
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -77,7 +76,6 @@ When a host loses power, its containers are gone too, and their homes detect tha
 TABLES = (JOBS, ENVIRONMENTS, TASKS, META, SCHEDULES, SERVICES, SETTINGS, SITES, USAGE, *sorted(HOST_LOCAL_TABLES))
 
 Rows = Mapping[str, Mapping[str, bytes]]
-T = TypeVar("T")
 
 
 class AllocationRecord(msgspec.Struct, frozen=True, gc=False):
@@ -160,7 +158,7 @@ def get_meta_number(rows: Rows, key: str) -> int:
     return int(rows.get(META, {}).get(key, b"0"))
 
 
-def read_table(rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
+def read_table[T](rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
     """Decode a whole table that any release has written. Raises msgspec.DecodeError if a row is unreadable."""
     decode = msgspec.msgpack.Decoder(kind).decode
     stored = rows.get(table, {})

@@ -9,12 +9,9 @@ The map performs no I/O.
 
 import hashlib
 from collections.abc import Callable, Iterable
-from typing import Generic, TypeVar
-
-E = TypeVar("E")
 
 
-class ReplicatedMap(Generic[E]):
+class ReplicatedMap[E]:
     """One replica.
 
     `rank` returns an entry's version and a tiebreaker.

@@ -14,7 +14,6 @@ from collections.abc import Callable, Hashable
 from dataclasses import dataclass, field
 from itertools import islice
 from math import inf
-from typing import Generic, TypeVar
 
 from scheduler.core.effects import Effects
 from scheduler.core.response_times import ResponseTimes
@@ -28,11 +27,9 @@ LOADED_WAIT_FACTOR = 2.0
 LOADED_WAIT_MAX_S = 8.0
 """Under load, the timeout is this multiple of the typical response time, up to this limit."""
 
-K = TypeVar("K", bound=Hashable)
-
 
 @dataclass(slots=True)
-class _Peer(Generic[K]):
+class _Peer[K: Hashable]:
     """The retransmission state of one peer."""
 
     wait_s: float
@@ -48,7 +45,7 @@ class _Peer(Generic[K]):
     """The earliest send time among the entries that were acknowledged during the current event."""
 
 
-class Retransmitter(Generic[K]):
+class Retransmitter[K: Hashable]:
     """Sends entries at the end of the current event, and resends them on a timer until they are acknowledged.
 
     `wait_s` is the initial timeout. For a slow peer, it grows up to `wait_max_s`. Both default to the configured

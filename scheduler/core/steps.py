@@ -5,18 +5,16 @@ A computation is a generator that yields after each step. One with little data n
 
 from collections.abc import Callable, Generator, Iterable
 from itertools import islice
-from typing import TypeVar
 
 from scheduler.core.clock import WallClock
 from scheduler.core.timers import Timers
 
-T = TypeVar("T")
-Steps = Generator[None, None, T]
+type Steps[T] = Generator[None, None, T]
 
 STEP_INTERVAL_S = 0.01
 
 
-def in_steps(items: Iterable[T], batch_size: int, handle: Callable[[list[T]], None]) -> Steps[None]:
+def in_steps[T](items: Iterable[T], batch_size: int, handle: Callable[[list[T]], None]) -> Steps[None]:
     """Pass the items to `handle` in batches, and yield after each full batch."""
     remaining = iter(items)
     while batch := list(islice(remaining, batch_size)):
@@ -25,7 +23,7 @@ def in_steps(items: Iterable[T], batch_size: int, handle: Callable[[list[T]], No
             yield
 
 
-def complete(steps: Steps[T]) -> T:
+def complete[T](steps: Steps[T]) -> T:
     """Run all steps without a pause, and return the result."""
     try:
         while True:

@@ -4,7 +4,7 @@ If two nodes have different versions of an entry, the higher (version, author) w
 """
 
 from collections.abc import Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from scheduler.core.replicated_map import ReplicatedMap
 
@@ -31,9 +31,6 @@ class VersionedEntry(Protocol):
     def forget_unix_s(self) -> float: ...
 
 
-E = TypeVar("E", bound=VersionedEntry)
-
-
 def version_key(entry: VersionedEntry) -> tuple[int, int]:
     """Return the key that orders two entries with the same name. The higher key wins."""
     return entry.version, entry.author
@@ -49,7 +46,7 @@ def next_version(old: VersionedEntry | None, unix_s: float) -> int:
     return max(lowest_version, int(unix_s * 1000))
 
 
-class VersionedMap(ReplicatedMap[E]):
+class VersionedMap[E: VersionedEntry](ReplicatedMap[E]):
     """The local replica of a map with at most `entries_max` entries."""
 
     def __init__(self, entries_max: int) -> None:

@@ -5,14 +5,12 @@ settings, even at their defaults. Every encoding for a ledger or for another nod
 """
 
 from functools import cache
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.cluster_version import ActiveVersion
-
-T = TypeVar("T")
 
 _encode = msgspec.msgpack.Encoder().encode
 
@@ -26,7 +24,7 @@ class Encoder:
     def encode(self, value: object) -> bytes:
         return _encode(self.convert(value))
 
-    def convert(self, value: T) -> T:
+    def convert[T](self, value: T) -> T:
         """Return a value in the form that every agent of the cluster can read. Converting twice changes nothing."""
         if self._version.is_current:
             return value

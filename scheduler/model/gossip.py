@@ -1,6 +1,6 @@
 """The values that a scheduler publishes by gossip, and the conversion of gossip updates into scheduler events."""
 
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -64,7 +64,6 @@ class OverflowLabels(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 _decoders = {kind: msgspec.msgpack.Decoder(kind) for kind in (LeaderStatus, Load, OverflowLabels, Report)}
-G = TypeVar("G", LeaderStatus, Load, OverflowLabels, Report)
 SCHEDULER_KEYS = frozenset({"report", "labels", "load", "leader", "images", "schedules", "services", "settings", "use"})
 """The keys whose values are delivered to the scheduler of every other node, including in simulations."""
 LOAD_KEY = "load"
@@ -102,7 +101,7 @@ def encode_gossip(value: LeaderStatus | Load | Report | OverflowLabels) -> bytes
     return msgspec.msgpack.encode(value)
 
 
-def decode_gossip(value: bytes, kind: type[G]) -> G:
+def decode_gossip[G: (LeaderStatus, Load, OverflowLabels, Report)](value: bytes, kind: type[G]) -> G:
     """Decode a value that a node published. Raises BadMessage if it is too large or malformed."""
     if kind is Report and len(value) > REPORT_BYTES_MAX:
         raise BadMessage(f"The report has {len(value)} bytes, but the limit is {REPORT_BYTES_MAX}.")

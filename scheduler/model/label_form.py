@@ -5,7 +5,6 @@ store their allocations in it.
 """
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -15,10 +14,8 @@ from scheduler.model.spec.files import ROOT_TARGET, Secret
 from scheduler.model.spec.placement import LABEL_LENGTH_MAX
 from scheduler.model.spec_converter import SpecConverter
 
-T = TypeVar("T")
 
-
-def in_label_form(value: T) -> T:
+def in_label_form[T](value: T) -> T:
     """Return a record, message or definition with all its specs converted."""
     return _downgrade(value)
 

@@ -9,7 +9,7 @@ This module defines only the values. scheduler/core/versioned_map.py merges them
 """
 
 import enum
-from typing import TypeVar, get_args
+from typing import get_args
 
 import msgspec
 
@@ -343,7 +343,6 @@ AnySetting = (
     | Power
 )  # fmt: skip
 KINDS: dict[str, type[Setting]] = {str(kind.__struct_config__.tag): kind for kind in get_args(AnySetting)}
-S = TypeVar("S", bound=Setting)
 NO_PREEMPTION = Preemption()
 DEFAULT_RANKING = Ranking()
 DEFAULT_POLICY = Policy()

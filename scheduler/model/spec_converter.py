@@ -5,15 +5,13 @@ The places to convert are derived from the structs' annotations, so a new struct
 
 from collections.abc import Callable
 from functools import cache
-from typing import Any, TypeVar, get_args
+from typing import Any, get_args
 
 import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.service import ServiceVersion
-
-T = TypeVar("T")
 
 
 class SpecConverter:
@@ -28,7 +26,7 @@ class SpecConverter:
         self._convert_spec = convert_spec
         self._convert_constraint = convert_constraint
 
-    def __call__(self, value: T) -> T:
+    def __call__[T](self, value: T) -> T:
         """Return the converted struct, tuple or list. An unchanged value is returned itself."""
         converted: T = self._convert(value)
         return converted

@@ -9,7 +9,6 @@ Memory use is bounded. Only live tasks are tracked, and groups of relatives are 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
 from hashlib import blake2b
-from typing import TypeVar
 
 from scheduler.model.job import JobSpec
 from scheduler.model.site import APPLICATION_VARIABLE
@@ -22,7 +21,6 @@ DECAY = 1 - 1 / 288  # A day has 288 steps of five minutes.
 """Decay per step of past samples. About a third of a sample's weight remains after a day."""
 PRIOR_STEPS = 24.0
 """The weight of the relatives' level, in steps of the task's own history."""
-T = TypeVar("T")
 
 
 def relatives_of(owner: str, spec: JobSpec) -> Relatives:
@@ -119,7 +117,7 @@ class Levels:
             lru_put(self.peer_levels, name, level, PEER_RELATIVES_MAX)
 
 
-def lru_put(table: OrderedDict[int, T], name: int, value: T, size_max: int) -> None:
+def lru_put[T](table: OrderedDict[int, T], name: int, value: T, size_max: int) -> None:
     """Store a value as the most recent entry, and evict the oldest entry if there are more than `size_max`."""
     table[name] = value
     table.move_to_end(name)

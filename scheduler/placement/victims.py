@@ -1,12 +1,9 @@
 """Select as few tasks as necessary to free capacity."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def minimal_subset(candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
+def minimal_subset[T](candidates: Sequence[T], is_enough: Callable[[Sequence[T]], bool]) -> list[T] | None:
     """Return a minimal sufficient subset of `candidates`, preferring earlier ones, or None if all are not enough."""
     chosen: list[T] = []
     for candidate in candidates:

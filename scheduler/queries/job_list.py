@@ -7,7 +7,7 @@ import enum
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterable, Iterator
 from itertools import accumulate, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -20,8 +20,6 @@ TASKS_LISTED_MAX = 10_000
 SCAN_BATCH_SIZE = 100
 DEPENDENCIES_PER_TASK = 10
 """Describing this many dependencies costs about as much as describing a task."""
-
-_Job = TypeVar("_Job")
 
 
 class ShownTasks(enum.StrEnum):
@@ -59,7 +57,7 @@ class JobFilter(msgspec.Struct, frozen=True, kw_only=True):
     def selects_only_unfinished(self) -> bool:
         return bool(self.states) and not any(state.final for state in self.states)
 
-    def select_common(self, jobs: Iterable[_Job]) -> Iterable[_Job]:
+    def select_common[AnyJob](self, jobs: Iterable[AnyJob]) -> Iterable[AnyJob]:
         """Apply the criteria that lists and searches share: the owner, the name, the states and the periods.
 
         `jobs` has `Job` or `JobFacets` objects. Each source of jobs looks up IDs in its own index.

@@ -3,7 +3,6 @@
 from collections import Counter
 from collections.abc import Collection, Iterable
 from itertools import chain, islice
-from typing import TypeVar
 
 import msgspec
 
@@ -113,10 +112,7 @@ def _with_usage_of_all_ranks(job: Job, element: TaskView) -> TaskView:
     return msgspec.structs.replace(element, result=latest, previous=previous)
 
 
-_View = TypeVar("_View", JobSummary, JobView)
-
-
-def with_running(view: _View, indices: Collection[int]) -> _View:
+def with_running[View: (JobSummary, JobView)](view: View, indices: Collection[int]) -> View:
     """Return a view in which the given pending tasks are shown as running."""
     if not indices:
         return view

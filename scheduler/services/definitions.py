@@ -5,7 +5,7 @@ Every node has all definitions, which lets a service outlive its controller.
 
 from collections import Counter
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 from msgspec.structs import replace
 
@@ -42,9 +42,6 @@ class Definition(Protocol):
     def born(self) -> int: ...
 
 
-V = TypeVar("V", bound=Definition)
-
-
 class DefinitionKind(NamedTuple):
     """The table, timer, limit and types of one kind of definition."""
 
@@ -61,7 +58,7 @@ SERVICE_KIND = DefinitionKind(SERVICES, "service_failover", SERVICES_MAX, Servic
 SCHEDULE_KIND = DefinitionKind(SCHEDULES, "schedule_failover", SCHEDULES_MAX, ScheduleEntry, UnknownSchedule)
 
 
-class Definitions(ObjectTable[Any], Generic[V]):
+class Definitions[V: Definition](ObjectTable[Any]):
     """All definitions of one kind."""
 
     def __init__(self, kind: DefinitionKind, shared: Shared) -> None:

@@ -1,7 +1,5 @@
 """Apply a partition's memory limits to the amounts of a flexible or heterogeneous gang's nodes."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from scheduler.model.formatting import format_size
@@ -10,8 +8,6 @@ from scheduler.model.settings import Partition
 from scheduler.model.spec.gang import GangAmount, GangComponent
 from scheduler.model.spec.part import require
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
-
-_Amount = TypeVar("_Amount", GangAmount, GangComponent)
 
 
 def with_bounded_shares(spec: JobSpec, name: str, partition: Partition) -> JobSpec:
@@ -59,6 +55,6 @@ def _bounded_component(spec: JobSpec, component: GangComponent, name: str, parti
     return _with_cores(component, per_cpu_bytes) if per_cpu_bytes else component
 
 
-def _with_cores(amount: _Amount, per_cpu_bytes: int) -> _Amount:
+def _with_cores[Amount: (GangAmount, GangComponent)](amount: Amount, per_cpu_bytes: int) -> Amount:
     cores = -(-amount.memory_bytes // per_cpu_bytes)
     return replace(amount, cpu_milli=max(amount.cpu_milli, 1000 * cores))

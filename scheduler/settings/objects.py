@@ -10,13 +10,13 @@ of two ways:
 """
 
 from collections.abc import Callable, Iterable
-from typing import Any, Generic
+from typing import Any
 
 import msgspec
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import Rows, read_table
-from scheduler.core.versioned_map import E, VersionedMap
+from scheduler.core.versioned_map import VersionedEntry, VersionedMap
 from scheduler.model.actions import ShareObjects, StoredObject
 from scheduler.model.migrations import upgrade
 from scheduler.settings.shared import Component, Shared
@@ -33,7 +33,7 @@ class Proposal(msgspec.Struct, frozen=True):
     answer: Callable[[float], object] = lambda now: None
 
 
-class ObjectTable(Component, Generic[E]):
+class ObjectTable[E: VersionedEntry](Component):
     """The entries of one kind. `changed` collects the keys of changed entries until its consumer clears it."""
 
     def __init__(self, shared: Shared, name: str, entry_type: type[E], entries: VersionedMap[E]) -> None:

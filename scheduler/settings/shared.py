@@ -1,7 +1,7 @@
 """The context that the components of a node's scheduler share, and their base class."""
 
 from collections.abc import Callable, Hashable
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from scheduler.core.clock import WallClock
 from scheduler.core.effects import Effects
@@ -16,8 +16,6 @@ from scheduler.placement.after_boot import hosts_after_boot
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.store import ClusterSettings
-
-K = TypeVar("K", bound=Hashable)
 
 
 class Shared(NamedTuple):
@@ -65,7 +63,7 @@ class Component:
         fx.send(self._view.leader, WakeHosts(names[:BATCH_MAX]))
         return True
 
-    def _retransmitter(
+    def _retransmitter[K: Hashable](
         self,
         kind: str,
         send_items: Callable[[Effects, str, list[K]], None],

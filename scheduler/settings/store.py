@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from functools import wraps
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from scheduler.core.versioned_map import TOMBSTONE_TTL_S, VersionedMap, next_version
 from scheduler.model.errors import InvalidSpec
@@ -19,7 +19,6 @@ from scheduler.model.settings import (
     Preemption,
     Ranking,
     Reservation,
-    S,
     SettingEntry,
 )
 
@@ -27,8 +26,6 @@ ENTRIES_MAX = 10_000
 CACHED_MAX = 50_000
 """The number of results that are cached for each function that is `derived` from the settings."""
 _PREFIXES = {kind: f"{tag}/" for tag, kind in KINDS.items()}
-P = ParamSpec("P")
-R = TypeVar("R")
 
 
 class ClusterSettings(VersionedMap[SettingEntry]):
@@ -59,13 +56,13 @@ class ClusterSettings(VersionedMap[SettingEntry]):
             self.cache.clear()
         return names
 
-    def get(self, kind: type[S], name: str) -> S | None:
+    def get[S](self, kind: type[S], name: str) -> S | None:
         entry = self._entries.get(_PREFIXES[kind] + name)
         if entry is not None and isinstance(entry.value, kind):
             return entry.value
         return None
 
-    def of_kind(self, kind: type[S]) -> Iterator[tuple[str, S]]:
+    def of_kind[S](self, kind: type[S]) -> Iterator[tuple[str, S]]:
         return iter(cast("list[tuple[str, S]]", _of_kind(self, kind)))
 
     @property
@@ -104,7 +101,9 @@ class ClusterSettings(VersionedMap[SettingEntry]):
         return True
 
 
-def derived(function: Callable[Concatenate[ClusterSettings, P], R]) -> Callable[Concatenate[ClusterSettings, P], R]:
+def derived[**P, R](
+    function: Callable[Concatenate[ClusterSettings, P], R],
+) -> Callable[Concatenate[ClusterSettings, P], R]:
     """Cache a function of the settings and of hashable arguments until the settings change.
 
     Callers must not modify the result.

@@ -5,7 +5,7 @@ protocols instead of importing `World`. The type parameter `H` is `Host`, which 
 """
 
 from collections.abc import Iterable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 from scheduler.model.actions import Change, Put
 from scheduler.model.config import SchedulerConfig
@@ -16,9 +16,6 @@ from scheduler.model.task import Allocation, AllocationId, Result
 from sim.faults.plan import Plan
 from sim.kernel import Kernel
 from sim.network import Network
-
-H = TypeVar("H")
-H_contra = TypeVar("H_contra", contravariant=True)
 
 Disk = dict[str, dict[str, bytes]]
 
@@ -43,18 +40,18 @@ class Checks(Protocol):
     def removing(self, node: str, id_: AllocationId, result: Result | None) -> None: ...
 
 
-class Membership(Protocol[H_contra]):
+class Membership[H](Protocol):
     """The membership service, implemented by `Members` and `GossipMembers`."""
 
-    def joined(self, host: H_contra) -> None: ...
+    def joined(self, host: H) -> None: ...
     def endpoint(self, name: str) -> Any: ...
-    def started(self, host: H_contra) -> None: ...
-    def stopped(self, host: H_contra) -> None: ...
-    def published(self, host: H_contra, key: str, value: bytes, load: bool) -> None: ...
+    def started(self, host: H) -> None: ...
+    def stopped(self, host: H) -> None: ...
+    def published(self, host: H, key: str, value: bytes, load: bool) -> None: ...
     def accuse(self, accuser: str, accused: str) -> None: ...
 
 
-class FailoverControl(Protocol[H]):
+class FailoverControl[H](Protocol):
     """The operations of `Failovers`."""
 
     isolated: dict[str, H]
@@ -66,7 +63,7 @@ class FailoverControl(Protocol[H]):
     def heal(self) -> None: ...
 
 
-class WorldView(Protocol[H]):
+class WorldView[H](Protocol):
     """The state and services that `World` provides to its parts."""
 
     plan: Plan

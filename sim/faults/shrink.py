@@ -7,7 +7,6 @@ violated. Simulations are deterministic, so the same plan always shrinks to the 
 
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
-from typing import TypeVar
 
 from msgspec.structs import replace as replace_fields
 
@@ -20,7 +19,6 @@ RUNS_MAX = 500
 TRACE_SHOWN = 160
 
 Step = Fault | ClientRequest
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -53,7 +51,7 @@ def shrink(broken: WorldResult, runs_max: int = RUNS_MAX) -> Shrunk:
     return Shrunk(result, search.guarantee, _steps(broken.plan), search.runs)
 
 
-def remove_chunks(items: Callable[[], Sequence[T]], try_keeping: Callable[[list[T]], bool]) -> None:
+def remove_chunks[T](items: Callable[[], Sequence[T]], try_keeping: Callable[[list[T]], bool]) -> None:
     """Remove chunks of items, halving the chunk size after each pass.
 
     `items` returns the current items. `try_keeping` returns whether it has replaced them with the given ones.
@@ -101,7 +99,7 @@ class _Search:
             return True
         return False
 
-    def _remove_chunks(self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
+    def _remove_chunks[T](self, parts: Callable[[Plan], Sequence[T]], keep: Callable[[Plan, list[T]], Plan]) -> None:
         remove_chunks(lambda: parts(self.plan), lambda remaining: self._try_plan(keep(self.plan, remaining)))
 
     def _simplify(self, candidates: Callable[[Plan], Iterator[Plan]]) -> None:

@@ -6,7 +6,6 @@ is the same as that of `Gossip.adopt` followed by a full state exchange, in a fr
 """
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from cluster import Gossip
 from cluster.gossip.core import Core
@@ -14,8 +13,6 @@ from cluster.gossip.membership import MemberEntry, MemberTable
 from cluster.gossip.state import Buckets, StateStore
 from cluster.gossip.wire import Entry as StateEntry
 from cluster.gossip.wire import Status
-
-Key = TypeVar("Key")
 
 
 class _SharedStore(StateStore):
@@ -96,7 +93,7 @@ def converge(machines: Sequence[Gossip]) -> None:
         core.changed_s = core.now_s
 
 
-def _index(keys: Sequence[Key], rows: Sequence[MemberEntry], without: int) -> dict[Key, MemberEntry]:
+def _index[Key](keys: Sequence[Key], rows: Sequence[MemberEntry], without: int) -> dict[Key, MemberEntry]:
     entries = dict(zip(keys, rows, strict=True))
     del entries[keys[without]]
     return entries

@@ -17,7 +17,7 @@ from itertools import product
 from multiprocessing.pool import IMapIterator, Pool
 from pathlib import Path
 from types import ModuleType
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 from scheduler.text_encoding import BadText, parse_json
 from sim.errors import BadTrace, BadValue
@@ -26,8 +26,6 @@ RUNS_MAX = 100_000
 SPAWNED_MAX = 60
 """Windows can wait for only about this many processes at once."""
 
-Item = TypeVar("Item")
-Result = TypeVar("Result")
 Parameters = dict[str, Any]
 Work = Callable[[Parameters], Mapping[str, Any]]
 
@@ -132,13 +130,15 @@ def _start_workers(work: Work, count: int) -> Pool:
         sys.modules["__main__"] = main
 
 
-def _next_result(results: IMapIterator[Result]) -> Result:
+def _next_result[Result](results: IMapIterator[Result]) -> Result:
     while True:
         with suppress(multiprocessing.TimeoutError):  # On Windows, Ctrl-C takes effect only between two waits.
             return results.next(timeout=1)
 
 
-def parallel_map(work: Callable[[Item], Result], items: Sequence[Item], processes: int = 0) -> list[Result]:
+def parallel_map[Item, Result](
+    work: Callable[[Item], Result], items: Sequence[Item], processes: int = 0
+) -> list[Result]:
     """Apply `work` to the items in parallel, and return the results in order. Only the results are pickled."""
     runs = [{"index": index} for index in range(len(items))]
     done = sweep(runs, lambda run: {"result": work(items[run["index"]])}, processes)

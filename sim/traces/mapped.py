@@ -17,7 +17,7 @@ from sim.errors import BadTrace
 from sim.replay.nodes import WHOLE_MILLI, Demand
 from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
-from sim.tables import Result, Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
+from sim.tables import Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings
 from sim.traces.batch_trace import (
     DUPLICATE,
@@ -205,7 +205,7 @@ class _FieldReaders:
         self.event = columns_by_name[str(mapping.event.column)] if mapping.event else None
         self._keep = (columns_by_name[str(mapping.keep.column)], mapping.keep) if mapping.keep else None
 
-    def read(self, table: Table, convert: Callable[[Row], Result | None]) -> list[Result]:
+    def read[Result](self, table: Table, convert: Callable[[Row], Result | None]) -> list[Result]:
         """Convert the rows that pass the `keep` filter. The others are counted in the findings."""
         if self._keep is None:
             return table.read(convert)

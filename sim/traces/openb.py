@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from math import inf, isfinite
 from operator import itemgetter
 from pathlib import Path
-from typing import TypeVar
 
 from sim.replay.nodes import WHOLE_MILLI, Demand, NodeSpec
 from sim.replay.tasks import Visit
@@ -24,8 +23,6 @@ POD_COLUMNS = ("cpu_milli", "memory_mib", "num_gpu", "gpu_milli", "gpu_spec")
 TIME_COLUMNS = ("creation_time", "deletion_time")
 OPTIONAL_COLUMNS = ("gpu", "model", "num_gpu", "gpu_milli", "gpu_spec")
 GPUS_MAX = 64
-
-Parsed = TypeVar("Parsed")
 
 
 def read_nodes(path: str | Path, strict: bool = False) -> tuple[list[NodeSpec], Findings]:
@@ -73,7 +70,7 @@ def warn_about_demand_units(demands: Iterable[Demand], findings: Findings) -> No
     )
 
 
-def _read(
+def _read[Parsed](
     findings: Findings, columns: Sequence[str], make_parser: Callable[[], Callable[[Row], Parsed]]
 ) -> list[Parsed]:
     """Parse each row of the file, passing the values of `columns` in that order."""

@@ -21,7 +21,7 @@ def state_diagram() -> list[str]:
 
 def message_rows() -> list[str]:
     """Return one table row per message, with its tag, name and ordered fields."""
-    kinds = {*typing.get_args(wire.Datagram), *typing.get_args(wire.Frame)}
+    kinds = {*typing.get_args(wire.Datagram.__value__), *typing.get_args(wire.Frame.__value__)}
     rows = [
         (info.tag, f"| {info.tag} | {kind.__name__} | {', '.join(field.name for field in info.fields)} |")
         for kind in kinds

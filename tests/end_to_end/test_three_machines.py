@@ -9,7 +9,6 @@ import shutil
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import TypeVar
 
 import pytest
 
@@ -22,7 +21,6 @@ from tests.end_to_end.transcript import run_transcript
 JOBS = 40
 BULK_TIMEOUT_S = 400.0
 PAGES_ADDRESS = "192.168.1.11"
-Result = TypeVar("Result")
 pytestmark = MARKS
 
 
@@ -60,7 +58,7 @@ class Operator:
     def _on_all(self, line: str) -> str:
         return "".join(self._in_parallel(lambda machine: machine.ok(line)))
 
-    def _in_parallel(self, work: Callable[[BootedCopy], Result]) -> list[Result]:
+    def _in_parallel[Result](self, work: Callable[[BootedCopy], Result]) -> list[Result]:
         with ThreadPoolExecutor() as threads:
             return list(threads.map(work, self._machines))
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 from node.host import pidfds
 from tests.hosts.images import CACHE, CHECKOUT, Image, run, working_files
@@ -46,15 +45,14 @@ SSH_OPTIONS = (
     "KexAlgorithms=curve25519-sha256", "ControlMaster=auto", "ControlPersist=yes", "ServerAliveInterval=10",
     "ServerAliveCountMax=30",
 )  # fmt: skip
-Result = TypeVar("Result")
 
 
-def wait_for(condition: Callable[[], Result], description: str) -> Result:
+def wait_for[Result](condition: Callable[[], Result], description: str) -> Result:
     """Poll until the condition returns a true value, and return that value."""
     return eventually(description, condition, TIMEOUT_S)
 
 
-def on_each(hosts: Iterable[Host], work: Callable[[Host], Result]) -> list[Result]:
+def on_each[Result](hosts: Iterable[Host], work: Callable[[Host], Result]) -> list[Result]:
     """Call a function for all hosts concurrently, and return the results in order."""
     with ThreadPoolExecutor() as threads:
         return list(threads.map(work, hosts))

@@ -21,7 +21,7 @@ import tempfile
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import httpx
@@ -50,7 +50,6 @@ IMAGE = "busybox"
 START_TIMEOUT_S = 120.0
 UNWIND_S = 3600.0
 MEMORY_DIRECTORY = "/dev/shm"
-T = TypeVar("T")
 
 
 class Cluster:
@@ -181,7 +180,7 @@ def preload() -> None:
     gc.set_threshold(100_000)
 
 
-def simulate(seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
+def simulate[T](seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
     """Run a scenario, and return its result."""
     agent_modules()
     guard.install()
@@ -215,7 +214,7 @@ def simulated(test: Callable[..., Awaitable[None]]) -> Callable[..., None]:
     return run
 
 
-async def _run(cluster: Cluster, seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
+async def _run[T](cluster: Cluster, seed: int, scenario: Callable[[Cluster], Awaitable[T]]) -> T:
     factory = SocketFactory(cluster.network)
     trio.socket.set_custom_socket_factory(factory)
     trio.socket.set_custom_hostname_resolver(factory)

@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable, Sequence
 from functools import cached_property
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from benchmarks.sim.sites.generator import Recipe, generate
 from benchmarks.sim.sites.site import Site
@@ -17,8 +17,6 @@ from sim.purchase.estimate import Estimate
 from sim.purchase.offers import parse_offer
 from sim.purchase.planner import estimate_need
 from sim.purchase.request import PurchaseRequest, parse_wait_target
-
-Value = TypeVar("Value")
 
 
 class Case:
@@ -65,7 +63,7 @@ class Case:
         request = PurchaseRequest(offers, targets, growth={"": self.site.growth_percent / 100})
         return estimate_need(inputs.scenario, request)
 
-    def _cached(self, name: str, compute: Callable[[], Value]) -> Value:
+    def _cached[Value](self, name: str, compute: Callable[[], Value]) -> Value:
         path = self._directory / f"{name}.pickle"
         if not path.exists():
             partial = path.with_suffix(".partial")

@@ -18,9 +18,7 @@ RESULT_FORMS = {"DocumentApi": "{}", "ResponseApi": "ApiResponse[{}]", "RequestA
 
 _DOCUMENTS_IMPORTS = """
 from collections.abc import Mapping, Sequence
-from typing import Any, Literal, NotRequired, TypeAlias
-
-from typing_extensions import ReadOnly, TypedDict
+from typing import Any, Literal, NotRequired, ReadOnly, TypedDict
 
 """
 _STUB_IMPORTS = """

@@ -51,7 +51,7 @@ class TypedDicts:
         self._names: dict[tuple[type, bool], str] = {}
 
     def add_alias(self, name: str, annotation: str) -> None:
-        self.definitions[name] = f"{name}: TypeAlias = {annotation}\n"
+        self.definitions[name] = f"type {name} = {annotation}\n"
 
     def add_object(self, struct: type) -> None:
         """Define the type of a struct that is sent as a JSON object, but is not part of any route's signature."""

@@ -111,7 +111,7 @@ async def _wait_for_events(
     return []
 
 
-async def _stream(context: RequestContext, followed: AsyncGenerator[EventBatch, None]) -> AsyncIterator[bytes]:
+async def _stream(context: RequestContext, followed: AsyncGenerator[EventBatch]) -> AsyncIterator[bytes]:
     """Yield events in server-sent event format.
 
     Periodic comments keep the connection open and show that it is alive.

@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -62,9 +62,6 @@ CONTROLLER_RETRY_S = 0.5
 DRY_RUNS = ("dry_run", "plan", "test", "test_only")
 """The parameters with which a request changes nothing."""
 JOB_ID_MAX = 2**63 - 1
-
-
-Row = TypeVar("Row")
 
 
 RECORD_ROUTES = (
@@ -371,7 +368,7 @@ async def forward_to_each(
     return responses
 
 
-async def collect_from_all(
+async def collect_from_all[Row](
     context: RequestContext, kind: type[Row], get: str | None = None, *, from_disk: bool = False
 ) -> list[Row]:
     """Request a list from every other home, or with `from_disk` from every other host, and concatenate the results.

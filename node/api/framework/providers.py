@@ -8,11 +8,9 @@ Components are matched by their types, so that a feature can supply them before 
 from collections.abc import Callable
 from functools import cache, partial
 from inspect import getfullargspec, isclass, unwrap
-from typing import Any, NoReturn, TypeVar, get_args, get_type_hints
+from typing import Any, NoReturn, get_args, get_type_hints
 
 from node.base.errors import NotFound
-
-T = TypeVar("T")
 
 
 class Providers:
@@ -22,15 +20,15 @@ class Providers:
         self._components: dict[type, object] = {}
         self._absences: dict[type, str] = {}
 
-    def add(self, kind: type[T], component: T) -> None:
+    def add[T](self, kind: type[T], component: T) -> None:
         self._components[kind] = component
 
-    def add_optional(self, kind: type[T], component: T | None, absence: str) -> None:
+    def add_optional[T](self, kind: type[T], component: T | None, absence: str) -> None:
         """Add a component that some agents lack. `absence` is then the error of each handler that requires it."""
         self._components[kind] = component
         self._absences[kind] = absence
 
-    def bind(self, handler: Callable[..., T]) -> Callable[..., T]:
+    def bind[T](self, handler: Callable[..., T]) -> Callable[..., T]:
         """Return a handler with its components filled in. Raises LookupError if no feature supplies one."""
         arguments = {}
         for name, annotation in needs_of(handler).items():

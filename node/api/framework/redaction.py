@@ -6,7 +6,7 @@ if they own that job and this node is its home, because an ID would reveal that 
 
 import re
 from collections.abc import Callable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -18,7 +18,6 @@ from scheduler.model.released_reasons import hide_jobs
 _TEXT_FIELDS = ("reason", "why", "summary", "text")
 _NESTED_FIELDS = ("tasks", "listed", "previous", "last_failure", "reasons")
 _FROZEN_FOR_JOB = re.compile(rb'"frozen_for":(?!null)')
-_Document = TypeVar("_Document", bound=msgspec.Struct)
 
 
 def may_name_jobs(encoded: bytes) -> bool:
@@ -26,7 +25,7 @@ def may_name_jobs(encoded: bytes) -> bool:
     return b" job " in encoded or _FROZEN_FOR_JOB.search(encoded) is not None
 
 
-def redact_for_caller(context: RequestContext, document: _Document) -> _Document:
+def redact_for_caller[Document: msgspec.Struct](context: RequestContext, document: Document) -> Document:
     """Return the document with the job IDs that the caller may not see removed from its reasons."""
     if context.principal.operator:
         return document
@@ -37,7 +36,7 @@ def redact_for_caller(context: RequestContext, document: _Document) -> _Document
         except UnknownJob:
             return False
 
-    redacted: _Document = _redact(document, is_own)
+    redacted: Document = _redact(document, is_own)
     return redacted
 
 

@@ -8,7 +8,7 @@ rotate through all nodes.
 import time
 import zlib
 from collections.abc import Awaitable, Callable, Iterable, Mapping
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -19,8 +19,6 @@ from node.peers.fan_out import call_all
 
 CALLS_MAX = 50
 AGE_HEADER = "x-fofoca-age"
-
-T = TypeVar("T")
 
 
 class _Entry(msgspec.Struct, frozen=True, array_like=True):
@@ -35,7 +33,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode_entry = msgspec.msgpack.Decoder(_Entry).decode
 
 
-class RollingCalls(Generic[T]):
+class RollingCalls[T]:
     """A replacement for `call_all` that follows the request's `cache` parameter.
 
     `kind` is the type of a node's response, and `has_items` returns whether a response is not an empty list. A node

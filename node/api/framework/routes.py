@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractContextManager, nullcontext, suppress
 from dataclasses import dataclass
 from functools import cached_property, partial
-from typing import Any, Concatenate, NamedTuple, TypeVar, get_type_hints
+from typing import Any, Concatenate, NamedTuple, get_type_hints
 
 import msgspec
 import trio
@@ -42,7 +42,6 @@ MISSING = ("X-Fofoca-Missing", "X-Fofoca-Asleep")
 HISTORY = (*MISSING, "X-Fofoca-History", "X-Fofoca-Truncated")
 PAGED = (*MISSING, "X-Next-After")
 
-Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Any]])
 LocalHandler = Callable[[], Awaitable[Any]]
 Dispatcher = Callable[[RequestContext, LocalHandler], Awaitable[Any]]
 
@@ -153,7 +152,7 @@ ROUTES: dict[str, dict[str, Route]] = {}
 """All routes, by path and method."""
 
 
-def route(
+def route[Handler: Callable[..., Awaitable[Any]]](
     request: str,
     *known: Parameter,
     at: Dispatcher | None = None,
@@ -191,14 +190,12 @@ def route(
     return declare
 
 
-CallRequest = TypeVar("CallRequest")
-CallResponse = TypeVar("CallResponse")
-Receiver = Callable[Concatenate[Services, CallRequest, ...], Awaitable[CallResponse]]
+type Receiver[CallRequest, CallResponse] = Callable[Concatenate[Services, CallRequest, ...], Awaitable[CallResponse]]
 CALLS: dict[Method[Any, Any], Receiver[Any, Any]] = {}
 """The handlers for calls from other nodes."""
 
 
-def call(
+def call[CallRequest, CallResponse](
     method: Method[CallRequest, CallResponse],
 ) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, CallResponse]]:
     """Register the decorated function as the handler for a call from another node."""

@@ -8,7 +8,6 @@ import os
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from operator import attrgetter
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -41,7 +40,6 @@ from scheduler.model.spec.user import GROUPS_MAX, HOST_IMAGE
 from scheduler.model.used_options import require_version
 from scheduler.settings.change import Change, Source
 
-Result = TypeVar("Result")
 _ISOLATION = attrgetter("project", "networking.isolated")
 _INGRESS = attrgetter("deploy.ingress")
 _PARTITION = attrgetter("queueing.partition", "queueing.partitions")
@@ -59,7 +57,7 @@ class Work(enum.Enum):
     SITE = enum.auto()
 
 
-async def admit(
+async def admit[Result](
     context: RequestContext,
     kind: Work,
     work: JobSpec | Change | Sequence[JobSpec | Change],

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import replace
 from itertools import chain
-from typing import Generic, TypeVar
 from urllib.parse import urlencode
 
 import msgspec
@@ -36,10 +35,8 @@ from scheduler.queries.job_search import UNFINISHED, JobFacets
 
 RETRY_S = 0.5
 
-T = TypeVar("T")
 
-
-class HomeFanOut(ABC, Generic[T]):
+class HomeFanOut[T](ABC):
     """One request's query of the home nodes that may have jobs which match `job_filter`. Subclasses send the query."""
 
     includes_own_node = False

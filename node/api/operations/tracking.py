@@ -1,7 +1,7 @@
 """Endpoints to list, follow and cancel operations, and the function that starts one."""
 
 from functools import partial
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import msgspec
 import trio
@@ -26,7 +26,6 @@ from scheduler.settings.change import repetition
 
 FORWARDED_WAIT_S_MAX = 5.0
 """The longest wait for new output, which is below the timeout of a forwarded request."""
-T = TypeVar("T")
 
 
 class OperationDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -59,7 +58,7 @@ def _caller(context: RequestContext) -> Caller:
     return Caller(context.principal, context.is_host_user, context.request.headers.get(CONSENT_HEADER, ""))
 
 
-async def evaluate(context: RequestContext, program: Program[T], output: Output | None = None) -> T:
+async def evaluate[T](context: RequestContext, program: Program[T], output: Output | None = None) -> T:
     """Run a program that changes nothing. It can fail with a request for the caller's confirmation."""
     send = partial(send_delegated, context.request.scope["router"])
     return await drive(program, send, _caller(context), output or Output())

@@ -4,7 +4,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache
 from operator import attrgetter
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import msgspec
 
@@ -48,10 +48,7 @@ WORD_LENGTH_MAX = 100
 """Limits on the number and length of the command arguments shown in listings."""
 
 
-Document = TypeVar("Document", bound=msgspec.Struct)
-
-
-def to_document(kind: type[Document], view: Any, **overrides: Any) -> Document:
+def to_document[Document: msgspec.Struct](kind: type[Document], view: Any, **overrides: Any) -> Document:
     """Build a document from the attributes of `view` that have the same names, plus `overrides`.
 
     Large job listings avoid this function, because it takes twice as long as naming each field.

@@ -28,7 +28,7 @@ from node.api.framework.forward import (
 from node.api.framework.host_accounts import require_account
 from node.api.framework.parameters import TASK, WAIT, YES, Parameter
 from node.api.framework.request import RequestContext, read_body
-from node.api.framework.routes import BYTES, CallRequest, CallResponse, Receiver, ResponseType, call, route
+from node.api.framework.routes import BYTES, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
 from node.api.tasks.task_logs import find_task
@@ -354,7 +354,7 @@ async def _set_frozen(context: RequestContext, frozen: bool, *, suspends: bool =
     return FrozenDocument(id=job, task=index, node=node, frozen=frozen)
 
 
-async def _call_session(
+async def _call_session[CallResponse](
     context: RequestContext, method: Method[_Use, CallResponse], step: str, session: str = "", **fields: Any
 ) -> CallResponse:
     token, _, node = (session or context.path("session")).partition("~")
@@ -364,7 +364,7 @@ async def _call_session(
     return await call_node(context.services, node, method, request, request.wait_s)
 
 
-async def call_node(
+async def call_node[CallRequest, CallResponse](
     services: Services, node: str, method: Method[CallRequest, CallResponse], request: CallRequest, wait_s: float = 0.0
 ) -> CallResponse:
     """Call a handler declared with `error_preserving_call` on `node`. Return its result, or re-raise its error."""
@@ -377,12 +377,12 @@ async def call_node(
     return method.response.decode(reply.payload)
 
 
-def _with_reply(method: Method[CallRequest, CallResponse]) -> Method[CallRequest, _Reply]:
+def _with_reply[CallRequest, CallResponse](method: Method[CallRequest, CallResponse]) -> Method[CallRequest, _Reply]:
     """Return the method as it is sent, with its response or its error inside a `_Reply`."""
     return Method(method.name, method.request, _REPLY, method.is_change)
 
 
-def error_preserving_call(
+def error_preserving_call[CallRequest, CallResponse](
     method: Method[CallRequest, CallResponse],
 ) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, _Reply]]:
     """Declare a handler for `call_node`. Errors caused by the caller keep their type across any number of hops."""

@@ -74,7 +74,7 @@ def parse_raw_head(head: bytes) -> tuple[bytes, list[tuple[bytes, bytes]]]:
     return _parse(head, head, *_AS_BYTES)
 
 
-def _parse(
+def _parse[AnyStr: (bytes, str)](
     raw: bytes, head: AnyStr, line_pattern: re.Pattern[AnyStr], field_pattern: re.Pattern[AnyStr]
 ) -> tuple[AnyStr, list[tuple[AnyStr, AnyStr]]]:
     line = line_pattern.match(head)

@@ -10,7 +10,6 @@ import struct
 from collections import deque
 from collections.abc import Hashable
 from math import inf
-from typing import Generic, TypeVar
 
 import trio
 
@@ -122,11 +121,7 @@ class BufferedStream:
         self.transport.socket.close()
 
 
-DestinationT = TypeVar("DestinationT", bound=Hashable)
-StreamT = TypeVar("StreamT", bound=BufferedStream)
-
-
-class StreamPool(Generic[DestinationT, StreamT]):
+class StreamPool[DestinationT: Hashable, StreamT: BufferedStream]:
     """A pool of idle connections, grouped by destination.
 
     The most recently used connection is reused first, so that surplus connections age and can be closed.

@@ -2,16 +2,12 @@
 
 from collections.abc import Callable
 from functools import wraps
-from typing import ParamSpec, TypeVar
 
 from fofoca.errors import InvalidArgument
 from node.base.errors import InvalidValue
 
-Arguments = ParamSpec("Arguments")
-Parsed = TypeVar("Parsed")
 
-
-def adapted(parser: Callable[Arguments, Parsed]) -> Callable[Arguments, Parsed]:
+def adapted[**Arguments, Parsed](parser: Callable[Arguments, Parsed]) -> Callable[Arguments, Parsed]:
     """Return a parser that raises InvalidValue instead of InvalidArgument."""
 
     @wraps(parser)

@@ -2,7 +2,7 @@
 
 import json
 from collections.abc import Callable, Mapping
-from typing import TypeVar, cast
+from typing import cast
 
 import click
 
@@ -16,8 +16,6 @@ from node.command_support.exit_codes import CommandError
 from node.operations.containers import describe_excess, root_limit_bytes
 from scheduler.model.formatting import did_you_mean
 
-Item = TypeVar("Item", bound=Mapping[str, object])
-
 
 def _print_fields(item: Mapping[str, object]) -> None:
     for name, value in item.items():
@@ -25,7 +23,7 @@ def _print_fields(item: Mapping[str, object]) -> None:
         print(printable(f"{name}: {text}"))
 
 
-def _show_command(
+def _show_command[Item: Mapping[str, object]](
     noun: str,
     listing: Request[list[Item]],
     name_of: Callable[[Item], str],

@@ -8,7 +8,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import click
 
@@ -30,7 +30,6 @@ if TYPE_CHECKING:
 
 _ADDITION = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
 
-Key = TypeVar("Key")
 Changes = Mapping[str, Any]
 """The value of each option of `KINDS` that the user gave, by its name."""
 
@@ -69,7 +68,7 @@ class Study(NamedTuple):
         return unsimulated_changes([self.recorded, self.proposed], past, future)
 
 
-def replay_each(scenarios: Mapping[Key, Scenario]) -> Iterator[tuple[Key, Schedule]]:
+def replay_each[Key](scenarios: Mapping[Key, Scenario]) -> Iterator[tuple[Key, Schedule]]:
     """Replay the scenarios in parallel with a progress bar, and yield their schedules as they finish."""
     from sim.planning.sweep import sweep
 

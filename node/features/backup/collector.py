@@ -66,7 +66,7 @@ class BackupCollector:
         self.local_backups = local
         self._lock = trio.Lock()
         self._downloads = trio.CapacityLimiter(PARALLEL_MAX)
-        self._streams: dict[str, AsyncGenerator[bytes, None]] = {}
+        self._streams: dict[str, AsyncGenerator[bytes]] = {}
         """The snapshot that each requesting node is reading."""
         peers.register(METHOD, self._on_read)
 

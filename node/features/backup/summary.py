@@ -11,7 +11,7 @@ from node.features.backup.merge import count_records, parts_of
 from node.features.backup.missing import find_needs
 from node.ledger.reduced_rows import reductions
 from node.store.host_settings import HOST_SETTINGS
-from node.store.kinds import Kind, V
+from node.store.kinds import Kind
 from node.store.maintenance import decodable
 from node.store.stored_secrets import SECRETS
 from node.volumes.quotas import VOLUME_QUOTAS
@@ -57,7 +57,7 @@ def is_empty(backup: ClusterBackup) -> bool:
     return not (has_workloads or has_objects or backup.archived_jobs)
 
 
-def _entries(backup: ClusterBackup, kind: Kind[V]) -> list[V]:
+def _entries[V](backup: ClusterBackup, kind: Kind[V]) -> list[V]:
     """Return the volumes or their quotas in a backup of any release, including tombstones."""
     replica = Replica()
     replica.merge((record for record in backup.objects if record.kind == kind.name), backup.unix_s)

@@ -4,14 +4,12 @@ import ctypes
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
-from typing import TypeVar
 
 from node.host.durable_file import closing_fd
 from node.host.mounts.mount_calls import open_beneath
 
 Ids = tuple[int, int]
 """A uid and a gid."""
-T = TypeVar("T")
 
 _libc = ctypes.CDLL(None)
 
@@ -29,7 +27,7 @@ def acting_as(ids: Ids) -> Iterator[None]:
         _libc.setfsgid(former_gid)
 
 
-def as_owner_if_denied(directory: int, action: Callable[[], T]) -> T:
+def as_owner_if_denied[T](directory: int, action: Callable[[], T]) -> T:
     """Return the result of an action in a directory. If it is denied, repeat it as the directory's owner."""
     try:
         return action()

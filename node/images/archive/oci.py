@@ -11,7 +11,7 @@ import posixpath
 import re
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
@@ -36,7 +36,6 @@ _OPTIONAL_SCALARS = ("mediaType", "architecture", "os", "variant", "Interval", "
 _CONFIGURATION_TYPES = ("image.config.v1+json", "container.image.v1+json")
 _NAMES = ("io.containerd.image.name", "org.opencontainers.image.ref.name")
 
-T = TypeVar("T")
 _Files = tuple[ArchiveFile, Sequence[ArchiveFile]]
 """An image's configuration file and its layer files, lowest layer first."""
 
@@ -442,7 +441,7 @@ def _without_nulls(fields: dict[str, object]) -> dict[str, object]:
     return {name: value for name, value in fields.items() if value is not None or name not in _OPTIONAL_SCALARS}
 
 
-def _decode(file: ArchiveFile, kind: type[T]) -> T:
+def _decode[T](file: ArchiveFile, kind: type[T]) -> T:
     try:
         try:
             return msgspec.json.decode(file.text(), type=kind)

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -54,7 +54,6 @@ UNREACHABLE_CACHE_S = 15.0
 HEAD_UNSUPPORTED_STATUSES = (400, 405, 501)
 
 log = logs.get("registries")
-T = TypeVar("T")
 
 
 class _RegistryEndpoint(msgspec.Struct, frozen=True):
@@ -379,7 +378,7 @@ def _address(registry: Registry) -> str:
     return HUB_ADDRESS if registry.host == HUB else registry.host
 
 
-async def retry_while_busy(
+async def retry_while_busy[T](
     operation: Callable[[], Awaitable[T]], wait_s_max: float, progress: Callable[[], object] = lambda: None
 ) -> T:
     """Repeat an operation with backoff. Raises RegistryBusy if it would wait `wait_s_max` without `progress`."""

@@ -15,7 +15,6 @@ While etcd is unreachable, commits wait and are retried with backoff. `write_err
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from math import inf
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -57,7 +56,6 @@ BACKOFF_MAX_S = 5.0
 CLOSE_GRACE_S = 5.0
 
 log = logs.get("ledger")
-T = TypeVar("T")
 
 
 def home_prefix(prefix: str, cluster: str, home: str) -> str:
@@ -331,7 +329,7 @@ class EtcdLedger:
 
     # --- Retries
 
-    async def _retry(self, work: Callable[[], Awaitable[T]]) -> T:
+    async def _retry[T](self, work: Callable[[], Awaitable[T]]) -> T:
         """Retry `work` with exponential backoff until etcd responds.
 
         Raises LedgerError on a bad request or at the deadline. A node's own agent waits for a full etcd without one.

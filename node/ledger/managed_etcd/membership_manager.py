@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Awaitable, Callable, Collection, Mapping
-from typing import TypeAlias
 
 import trio
 
@@ -28,7 +27,7 @@ from node.ledger.managed_etcd.ledger_location import ManagedLocator
 from node.peers.events.log import EventSink
 from scheduler.model.notice import Notice, NoticeKind
 
-StartMember: TypeAlias = "Callable[[str, EtcdMembership], Awaitable[None]]"
+type StartMember = Callable[[str, EtcdMembership], Awaitable[None]]
 
 log = logs.get("protection")
 

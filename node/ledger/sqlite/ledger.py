@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Callable, Sequence
 from contextlib import closing
 from pathlib import Path
-from typing import NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 import trio
 
@@ -29,7 +29,6 @@ from scheduler.model.actions import Change
 FULL_RETRY_S = 1.0
 
 log = logs.get("ledger")
-T = TypeVar("T")
 
 
 class _FileState(NamedTuple):
@@ -236,7 +235,7 @@ class SqliteLedger:
             raise LedgerError(f"The ledger {self._path} is closed.")
         return self._connection
 
-    async def _run_exclusive(self, work: Callable[[], T]) -> T:
+    async def _run_exclusive[T](self, work: Callable[[], T]) -> T:
         """Run blocking work on the connection, in one thread at a time."""
         return await _in_thread(self._path, self._limiter, work)
 
@@ -301,7 +300,7 @@ def _mark_origin(path: Path, backup_origin: LedgerOrigin) -> None:
         database_file.mark_origin(connection, backup_origin)
 
 
-async def _in_thread(path: Path, limiter: _FastLimiter, work: Callable[[], T]) -> T:
+async def _in_thread[T](path: Path, limiter: _FastLimiter, work: Callable[[], T]) -> T:
     """Run blocking work to completion even if the caller is cancelled. SQLite and OS errors become ledger errors."""
     try:
         return await trio.to_thread.run_sync(work, limiter=cast(trio.CapacityLimiter, limiter))

@@ -10,7 +10,6 @@ therefore reaches another instance, even before the failure of the first instanc
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -18,8 +17,6 @@ from node.network.pools import PortKey
 from scheduler.model.service import Instance
 
 Backend = tuple[str, int]
-K = TypeVar("K", PortKey, str)
-V = TypeVar("V")
 
 
 class ServiceRoute(msgspec.Struct, frozen=True):
@@ -123,7 +120,7 @@ def routes_changed(table: str, before: Routes, after: Routes, *, has_syn_timeout
     return "\n".join(lines)
 
 
-def chains_changed(
+def chains_changed[K: (PortKey, str), V](
     table: str, map_name: str, before: Mapping[K, V], after: Mapping[K, V], rules: Callable[[K, V], Iterable[str]]
 ) -> Iterator[str]:
     """Yield the commands that update a verdict map and its chains.

@@ -107,7 +107,7 @@ class ClusterEvents:
                 return events[:limit], sorted(missing)
             call_nodes = call_all  # Stored responses would repeat the same events.
 
-    async def follow(self, event_filter: EventFilter, cursor: Cursor) -> AsyncGenerator[EventBatch, None]:
+    async def follow(self, event_filter: EventFilter, cursor: Cursor) -> AsyncGenerator[EventBatch]:
         """Yield batches of the events after `cursor`, each paired with the cursor that follows it.
 
         An empty batch is yielded periodically as a heartbeat.

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -60,7 +59,6 @@ log = logs.get("events")
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Notice).decode
-T = TypeVar("T")
 EventSink = Callable[[Sequence[Notice]], None]
 
 TimedNotice = tuple[float, Notice]
@@ -198,7 +196,7 @@ class EventLog:
         self._writing = bool(events)
         return events
 
-    async def _in_thread(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _in_thread[T](self, work: Callable[..., T], *arguments: object) -> T:
         return await trio.to_thread.run_sync(work, *arguments, limiter=self._limiter)
 
     # --- Run in the worker thread

@@ -9,7 +9,7 @@ import base64
 import binascii
 import os
 import secrets
-from typing import Annotated, TypeVar
+from typing import Annotated
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -49,9 +49,6 @@ class Welcome(msgspec.Struct, frozen=True):
     """If this is set, the host derives its pool from its address, and `address_pool` gives only the size."""
 
 
-Message = TypeVar("Message", Newcomer, Welcome)
-
-
 class Invitation(msgspec.Struct, frozen=True):
     """The id and secret that a node and a joining host share."""
 
@@ -85,7 +82,7 @@ class Invitation(msgspec.Struct, frozen=True):
         encrypted = AESGCM(self.secret).encrypt(nonce, msgspec.msgpack.encode(message), type(message).__name__.encode())
         return self.id + nonce + encrypted
 
-    def decrypt(self, encrypted: bytes, kind: type[Message]) -> Message:
+    def decrypt[Message: (Newcomer, Welcome)](self, encrypted: bytes, kind: type[Message]) -> Message:
         """Decrypt a message. Raises InvalidValue if it was not encrypted with this invitation."""
         nonce = encrypted[ID_BYTES : ID_BYTES + NONCE_BYTES]
         ciphertext = encrypted[ID_BYTES + NONCE_BYTES :]

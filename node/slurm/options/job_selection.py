@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 from fofoca.documents import JobAliasDocument
 from node.base.notation.host_lists import expand_hosts
@@ -15,7 +14,6 @@ from scheduler.model.ranges import Ranges, intersect_ranges, union_ranges
 
 JobSelector = tuple[int, Ranges]
 """A job ID and the selected array elements, or () for all elements."""
-Selector = TypeVar("Selector", JobSelector, tuple[int, Ranges, str])
 _USER_NAME = re.compile(r"[A-Za-z][A-Za-z0-9._-]{0,31}")
 
 FILTERS: Mapping[str, Callable[[JobRow, Collection[str]], bool]] = {
@@ -58,7 +56,9 @@ def named_jobs(parsed: ParsedOptions) -> list[str]:
     return split_job_list(parsed.lists.get("jobs", ()))
 
 
-def by_job(selectors: Iterable[Selector]) -> dict[int, list[Selector]]:
+def by_job[Selector: (JobSelector, tuple[int, Ranges, str])](
+    selectors: Iterable[Selector],
+) -> dict[int, list[Selector]]:
     """Group selectors by their job ID, so that the cost of matching a row does not grow with their number."""
     groups: dict[int, list[Selector]] = {}
     for selector in selectors:

@@ -9,13 +9,11 @@ import re
 import sys
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.slurm.options.option_parser import OptionError, ParsedOptions
-
-Item = TypeVar("Item")
 
 NAMED_WIDTH = 20
 """The default width of a squeue or sinfo column that is selected by name."""
@@ -24,7 +22,7 @@ CHUNK_ROWS = 250
 """The number of rows that are formatted together, column by column. Most columns have few different values."""
 
 
-class Column(NamedTuple, Generic[Item]):
+class Column[Item](NamedTuple):
     """A column's header and the function that computes its value for an item."""
 
     header: str
@@ -43,7 +41,7 @@ class Column(NamedTuple, Generic[Item]):
         return list(map(printable, values))
 
 
-class Field(NamedTuple, Generic[Item]):
+class Field[Item](NamedTuple):
     """A column with its requested layout.
 
     A `width` of 0 means no padding or truncation. `prefix` and `suffix` surround it.
@@ -74,7 +72,7 @@ ALL = "%all"
 _LETTER = re.compile(r"%(\.?)(\d{0,5})([A-Za-z])")
 
 
-def _all(columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
+def _all[Item](columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
     """Return all columns, lowercase letters first."""
     letters = sorted(columns, key=lambda letter: (letter.isupper(), letter))
     return [Field(columns[letter], suffix="" if letter == letters[-1] else "|") for letter in letters]
@@ -85,7 +83,7 @@ def _warn_unknown_column(name: str) -> None:
     print(f"{os.path.basename(sys.argv[0])}: error: Invalid job format specification: {name}", file=sys.stderr)
 
 
-def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
+def by_letters[Item](text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
     """Parse a format such as `%.18i %.9P`.
 
     Text between fields is printed literally. Raises OptionError if it is invalid.
@@ -110,7 +108,7 @@ def by_letters(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Ite
     return fields
 
 
-def by_names(text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
+def by_names[Item](text: str, columns: Mapping[str, Column[Item]]) -> list[Field[Item]]:
     """Parse a format such as `JobID:10,Name:.20,State`, ignoring case. Raises OptionError if it is invalid."""
     fields: list[Field[Item]] = []
     for word in filter(None, (part.lstrip(" \t\n") for part in text.split(","))):
@@ -133,7 +131,7 @@ def normalize_name(name: str) -> str:
     return name.strip().lower().replace("_", "").replace("-", "")
 
 
-def table(fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool) -> Iterable[str]:
+def table[Item](fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool) -> Iterable[str]:
     if header:
         yield "".join(field.text(field.column.header) for field in fields)
     for chunk in _chunks(items):
@@ -146,7 +144,7 @@ def print_lines(lines: Iterable[str]) -> None:
         print(verbatim("\n".join(chunk)))
 
 
-def _chunks(items: Iterable[Item]) -> Iterator[list[Item]]:
+def _chunks[Item](items: Iterable[Item]) -> Iterator[list[Item]]:
     remaining = iter(items)
     while chunk := list(islice(remaining, CHUNK_ROWS)):
         yield chunk
@@ -156,7 +154,7 @@ def _join_columns(columns: Sequence[list[str]], delimiter: str, end: str) -> lis
     return [delimiter.join(cells) + end for cells in zip(*columns, strict=True)]
 
 
-def sort_items(
+def sort_items[Item](
     items: Iterable[Item], order: str, columns: Mapping[str, Column[Item]], keys: Mapping[str, Callable[[Item], Any]]
 ) -> list[Item]:
     """Sort items by a specification such as `-S P,-V,i`. Raises OptionError if it is invalid.
@@ -172,7 +170,7 @@ def sort_items(
     return ordered
 
 
-def _natural_key(column: Column[Item]) -> Callable[[Item], Any]:
+def _natural_key[Item](column: Column[Item]) -> Callable[[Item], Any]:
     """Return a natural sort key, so that n9 comes before n10."""
     return lambda item: [
         (not part.isdecimal(), int(part) if part.isdecimal() else 0, part)
@@ -184,7 +182,7 @@ def _natural_key(column: Column[Item]) -> Callable[[Item], Any]:
 # --- record tables of sacct, sstat, sshare and sacctmgr
 
 
-def by_widths(text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> list[Field[Item]]:
+def by_widths[Item](text: str, columns: Mapping[str, tuple[Column[Item], int]]) -> list[Field[Item]]:
     """Parse a format such as `JobID%20,State,JobName%-30`.
 
     Names are case-insensitive and may be abbreviated. A negative width aligns to the left.
@@ -210,7 +208,7 @@ def print_field_names(names: Sequence[str]) -> None:
         print(" ".join(f"{name:<19}" for name in names[start : start + 4]).rstrip())
 
 
-def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: ParsedOptions) -> Iterator[str]:
+def record_table[Item](fields: Sequence[Field[Item]], items: Iterable[Item], parsed: ParsedOptions) -> Iterator[str]:
     """Yield a table's lines, honouring `--noheader`, `--parsable`, `--parsable2` and `--delimiter`."""
     header = "noheader" not in parsed
     if "parsable" in parsed or "parsable2" in parsed:
@@ -229,6 +227,6 @@ def record_table(fields: Sequence[Field[Item]], items: Iterable[Item], parsed: P
         yield from _join_columns(columns, delimiter=" ", end=" ")
 
 
-def _truncate(field: Field[Item], value: str) -> str:
+def _truncate[Item](field: Field[Item], value: str) -> str:
     """Truncate a value that does not fit, and mark it with a trailing + as Slurm does."""
     return field.text(f"{value[: field.width - 1]}+" if len(value) > field.width > 1 else value)

@@ -8,7 +8,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import Generic, NotRequired
+from typing import NotRequired
 
 from fofoca.documents import LicenceDocument, NodeDocument, ReservationDocument
 from node.base.notation.host_lists import compress_hosts
@@ -16,7 +16,7 @@ from node.base.plain_text import printable
 from node.slurm.jobs import JobRow
 from node.slurm.limit_words import tres_name
 from node.slurm.output import job_columns, nodes
-from node.slurm.output.columns import Column, Item
+from node.slurm.output.columns import Column
 from node.slurm.output.job_columns import allocated, expected_end, format_timestamp, memory, requested
 from node.slurm.output.nodes import NodeGroup, Partition, cores, reason, reservation_flags, shown_state, totals
 from node.slurm.syntax import format_extras
@@ -105,7 +105,7 @@ def text(entry: Entry, one_line: bool) -> str:
     return " ".join(entry) if one_line else "\n   ".join(entry) + "\n"
 
 
-class _Columns(dict[str, str], Generic[Item]):
+class _Columns[Item](dict[str, str]):
     """Template values by name, falling back to a table's columns."""
 
     def __init__(self, columns: Mapping[str, Column[Item]], item: Item, **explicit: object) -> None:

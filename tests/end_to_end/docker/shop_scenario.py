@@ -265,7 +265,7 @@ class Scenario:
         return responses.count(b"failed")
 
     @contextmanager
-    def _traffic(self) -> Generator[None, None, None]:
+    def _traffic(self) -> Generator[None]:
         """Place orders continuously while the block runs."""
         self._engine.shell("client", "touch /tmp/ordering")
         with ThreadPoolExecutor(1) as pool:

@@ -462,7 +462,7 @@ class FakeImages:
         if self.stored.pop((name, tag), None) is None:
             raise NotFound(f"no image {name}:{tag}")
 
-    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image, None]:
+    async def build(self, name: str, tag: str, request: BuildRequest) -> AsyncGenerator[str | Image]:
         yield f"I: building {request.suite} with {', '.join(request.include)}"
         if request.suite == "nowhere":
             raise ImageError("no such suite")

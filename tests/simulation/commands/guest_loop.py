@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import outcome
@@ -18,8 +18,6 @@ import trio
 from trio.lowlevel import spawn_system_task
 
 from tests.simulation.cluster import Cluster, simulate
-
-T = TypeVar("T")
 
 
 class GuestLoop:
@@ -38,7 +36,7 @@ class GuestLoop:
         with patch.object(trio, "run", partial(self._run, scenario)):
             simulate(seed, self._hold_cluster)
 
-    def call(self, function: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
+    def call[T](self, function: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Advance the simulation until an async function has finished, and return its result."""
         if trio.current_time() > self._deadline_s:
             pytest.fail(f"`{self._activity}` did not finish.")

@@ -19,7 +19,7 @@ import shlex
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import pytest
 
@@ -35,7 +35,6 @@ from tests.simulation.host import API_PORT
 from tests.waiting import eventually
 
 COMMAND_TIMEOUT_S = 900.0
-T = TypeVar("T")
 
 
 @dataclass(kw_only=True)
@@ -119,7 +118,7 @@ class Shell(CommandLine):
             return hosts[self.node]
         return next((host for host in hosts.values() if host.is_running), hosts["n1"])
 
-    def call(self, function: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
+    def call[T](self, function: Callable[..., Awaitable[T]], *arguments: Any, **options: Any) -> T:
         """Run an async function, such as `cluster.request`, and return its result."""
         return self.loop.call(function, *arguments, **options)
 

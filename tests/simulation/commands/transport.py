@@ -4,7 +4,7 @@ import errno
 import os
 import socket
 from collections.abc import Awaitable, Callable
-from typing import Any, TypeVar
+from typing import Any
 
 import trio
 
@@ -15,7 +15,6 @@ from tests.simulation.edges.network import Network
 from tests.simulation.edges.process import acting_as
 from tests.simulation.edges.sockets import Socket, TrioSocket, os_error
 
-T = TypeVar("T")
 _other_option = TrioSocket.getsockopt
 
 
@@ -61,7 +60,7 @@ class BlockingSocket:
         self._socket.peer = accepted
         listener.receive(accepted)
 
-    def _wait_for(self, operation: Callable[[Any], Awaitable[T]], argument: object) -> T:
+    def _wait_for[T](self, operation: Callable[[Any], Awaitable[T]], argument: object) -> T:
         async def with_timeout() -> T:
             with trio.move_on_after(self._timeout_s):
                 return await operation(argument)

@@ -14,7 +14,7 @@ import time
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -45,7 +45,6 @@ TASK_EXIT_S_MAX = 30.0
 """The time that a busy host gets to finish a container whose processes have been killed."""
 FICLONE = 0x40049409
 
-T = TypeVar("T")
 
 log = logs.get("backups")
 
@@ -189,13 +188,15 @@ class Capture:
             raise PauseTooLong(f"{reason}, and {error}") from None
         return Stored(summary.snapshot_id, unix_s, pause_s)
 
-    async def _paused(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
+    async def _paused[T](self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
         """Call `read` while nothing can change the volume. Return its result, and the pause's time and duration."""
         async with self._pause_lock:
             with self._volumes.locked(entry.owner, entry.name, ACTIVITY):
                 return await self._pause_with_retries(entry, read)
 
-    async def _pause_with_retries(self, entry: UserVolume, read: Callable[[], Awaitable[T]]) -> tuple[T, float, float]:
+    async def _pause_with_retries[T](
+        self, entry: UserVolume, read: Callable[[], Awaitable[T]]
+    ) -> tuple[T, float, float]:
         """Repeat a pause during which a task was thawed, for example to stop it at its time limit.
 
         No task starts on the locked volume. An attempt after which a task has exited therefore need not count.
@@ -213,7 +214,7 @@ class Capture:
                     raise
                 log.info("retrying the pause of a backup", volume=entry.key, why=str(error))
 
-    async def _pause_once(
+    async def _pause_once[T](
         self, entry: UserVolume, containers: list[str], read: Callable[[], Awaitable[T]]
     ) -> tuple[T, float, float]:
         with trio.move_on_after(PAUSE_S_MAX):

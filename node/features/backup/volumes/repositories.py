@@ -17,7 +17,7 @@ from node.base.errors import Conflict
 from node.features.backup.volumes import fingerprints
 from node.features.backup.volumes.share import DiskShare
 from node.host.durable_file import sync_directory
-from node.peers.method import Method, Response, msgpack
+from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from node.volumes import staging
 
@@ -158,7 +158,7 @@ class RemoteRepository:
         self.node = node
         self._name = name
 
-    async def _call(
+    async def _call[Response](
         self,
         method: Method[FileCall, Response],
         action: Action,

@@ -33,7 +33,7 @@ from node.ledger.home_record import HomeRecord
 from node.ledger.protocol import LedgerError
 from node.peers.changes import no_response
 from node.peers.fan_out import CallNodes, call_all, fan_out
-from node.peers.method import Method, Request, Response
+from node.peers.method import Method
 from node.peers.rpc import Peers
 from scheduler.core.records import SITES
 from scheduler.model.site import WILDCARD, Site, SitePhase, SiteView
@@ -226,7 +226,7 @@ class SiteDirectory:
 
     # --- Calls to controllers
 
-    async def _until_settled(
+    async def _until_settled[Request](
         self,
         key: str,
         deadline_s: float,
@@ -265,7 +265,7 @@ class SiteDirectory:
                 return view
             target = view.keeper
 
-    async def _choose_controller(self, key: str, method: Method[Request, SiteResponse]) -> str:
+    async def _choose_controller[Request](self, key: str, method: Method[Request, SiteResponse]) -> str:
         if method.name == calls.WANT.name:
             return controller_of(key, self._candidates())
         return await self._locate(key)
@@ -354,7 +354,7 @@ class SiteDirectory:
         """Return the other nodes that may have sites, such as one that has failed or is still starting."""
         return sorted(set(self._homes()) - {*queried, self._peers.name})
 
-    async def _call_all(
+    async def _call_all[Request, Response](
         self,
         method: Method[Request, Response],
         request: Request,
@@ -370,7 +370,9 @@ class SiteDirectory:
         responses = await fan_out(nodes, lambda node: self._call(node, method, request, FIND_TIMEOUT_S), call_nodes)
         return responses.values, responses.silent
 
-    async def _call(self, node: str, method: Method[Request, Response], request: Request, timeout_s: float) -> Response:
+    async def _call[Request, Response](
+        self, node: str, method: Method[Request, Response], request: Request, timeout_s: float
+    ) -> Response:
         """Call a node. Raises PeerUnreachable on timeout, or as soon as gossip reports the node as unreachable."""
         scope = trio.CancelScope()
         scopes = self._open_calls[node]
