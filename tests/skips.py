@@ -54,7 +54,6 @@ ALLOWED = (
         "FOFOCA_TEST_SOURCES names no .*",
         "Open OnDemand's adapter and Nextflow's wrapper are not packaged.",
     ),
-    AllowedSkip("test_own_modules.py", "needs Python 3.15", "CI repeats this file with the oldest supported Python."),
     AllowedSkip("test_benchmarks_run.py", "no perf", "perf needs kernel support that virtual machines often lack."),
     AllowedSkip("test_overload.py", "run `make test-overload`", "The simulation of 1,000 nodes takes too long for CI."),
 )

@@ -6,6 +6,7 @@ A task could not look them up later, because it lacks the rest of the main scrip
 import dis
 import sys
 import types
+from annotationlib import Format, annotations_to_string, get_annotations
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from functools import lru_cache, partial
@@ -17,15 +18,12 @@ from cloudpickle.cloudpickle import _extract_code_globals, _should_pickle_by_ref
 from fofoca.functions.worker import main_names
 from fofoca.functions.worker.digests import is_lazy_import
 
-if sys.version_info >= (3, 14):
-    from annotationlib import Format, annotations_to_string, get_annotations
-
 cloudpickle.register_pickle_by_value(main_names)
 
 
 def reduce(value: Any, reduce_plainly: Callable[[Any], Any]) -> Any:
     """Return the result of cloudpickle's `reduce_plainly`, with the missing names. Raises ImportError."""
-    if sys.version_info >= (3, 14) and type(value) is ForwardRef:  # It refers to all globals of its module.
+    if type(value) is ForwardRef:  # It refers to all globals of its module.
         return ForwardRef, (value.evaluate(format=Format.STRING),)
     if not isinstance(value, types.FunctionType | type) or _should_pickle_by_reference(value):
         return main_names.reduce_named(value) or reduce_plainly(value)
@@ -43,7 +41,7 @@ def reduce(value: Any, reduce_plainly: Callable[[Any], Any]) -> Any:
 def _reduce_class(kind: type, reduce_plainly: Callable[[Any], Any]) -> Any:
     with _evaluated_annotations(kind):
         reduced = reduce_plainly(kind)
-    if sys.version_info >= (3, 14) and getattr(kind, "__annotate__", None):  # A TypedDict's subclasses call it.
+    if getattr(kind, "__annotate__", None):  # A TypedDict's subclasses call it.
         attributes, slots = reduced[2]
         values = attributes.get("__annotations_cache__", {})
         annotate = partial(main_names.annotate, values, annotations_to_string(values))
@@ -58,8 +56,7 @@ def _evaluated_annotations(definition: Any) -> Iterator[None]:
     if annotate is None or _has_annotations(definition):
         yield
         return
-    if sys.version_info >= (3, 14):
-        definition.__annotations__ = get_annotations(definition, format=Format.FORWARDREF)
+    definition.__annotations__ = get_annotations(definition, format=Format.FORWARDREF)
     try:
         yield
     finally:

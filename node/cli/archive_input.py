@@ -2,7 +2,6 @@
 
 import bz2
 import gzip
-import importlib
 import io
 import lzma
 import os
@@ -10,6 +9,7 @@ import re
 import sys
 import tarfile
 from collections.abc import Callable
+from compression import zstd
 from functools import cache
 from typing import IO, cast
 
@@ -56,11 +56,6 @@ def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
         return lzma.open(cast(IO[bytes], source)).read
     if not _ZSTD.match(source.head):
         return None
-    module_name = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
-    try:
-        zstd = importlib.import_module(module_name)
-    except ImportError:  # The copy of the command line that an agent provides to its users omits this package.
-        raise CommandError("This installation cannot decompress zstd. Pipe the archive through `zstd -dc`.") from None
     read: Callable[[int], bytes] = zstd.open(source).read
     return read
 

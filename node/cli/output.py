@@ -9,7 +9,7 @@ from contextlib import contextmanager
 from functools import wraps
 from itertools import zip_longest
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal, TextIO
+from typing import Any, Literal, ReadOnly, TextIO, TypedDict
 
 from fofoca.documents import AmountsDocument
 from fofoca.warning_kinds import as_delay, relayed
@@ -18,23 +18,19 @@ from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
 from node.command_support.exit_codes import CommandError
 from node.command_support.risk_prompt import TERMINAL, print_warning
+lazy from fofoca.transport.agents import ApiResponse
 
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",
     "frozen": "34", "healthy": "32", "starting": "33", "unhealthy": "31",
     "failed": "31", "lost": "31", "down": "33", "cancelled": "35", "left": "90", "asleep": "90",
 }  # fmt: skip
-if TYPE_CHECKING:
-    from typing import ReadOnly
 
-    from typing_extensions import TypedDict
 
-    from fofoca.transport.agents import ApiResponse
+class WithWarnings(TypedDict, total=False):
+    """Any response that can have warnings."""
 
-    class WithWarnings(TypedDict, total=False):
-        """Any response that can have warnings."""
-
-        warnings: ReadOnly[Sequence[str]]
+    warnings: ReadOnly[Sequence[str]]
 
 
 GAP = "  "

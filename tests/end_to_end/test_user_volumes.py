@@ -10,9 +10,9 @@ import lzma
 import shutil
 import signal
 import subprocess
-import sys
 import tarfile
 from collections.abc import Iterator
+from compression import zstd
 from pathlib import Path
 
 import pytest
@@ -21,11 +21,6 @@ from node.containers.runtime.factory import lxc_problems
 from node.images.busybox import build_busybox_rootfs
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 from tests.end_to_end.docker import images
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 pytestmark = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_problems()))
 

@@ -370,7 +370,6 @@ NEW_SYNTAX = {
 }
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 @pytest.mark.parametrize("source", NEW_SYNTAX.values(), ids=NEW_SYNTAX)
 def test_script_with_deferred_names_gives_the_local_result(project, monkeypatch, source):
     project.write("own/__init__.py", "lazy from own_other import NUMBER\ndef value(): return NUMBER")
@@ -385,7 +384,6 @@ def test_script_with_deferred_names_gives_the_local_result(project, monkeypatch,
     assert script.call.__annotate__ is annotate
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 @pytest.mark.parametrize(("in_client", "expected"), [("pass", 7), ("own.value()", 7), ("own.NUMBER = 8", 8)])
 def test_lazy_import_differs_only_if_the_client_has_replaced_it(project, in_client, expected):
     source = "lazy import own_other\nlazy from own_other import NUMBER\ndef value(): return NUMBER\n"
@@ -423,7 +421,6 @@ def test_call_sees_the_class_attribute_that_the_initializer_has_set(project):
     assert project.result(task) == 1
 
 
-@pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
 def test_process_pool_of_a_call_has_the_scripts_aliases_and_sentinels(project, monkeypatch):
     project.write("own.py", "")
     source = """

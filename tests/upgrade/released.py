@@ -76,8 +76,7 @@ def export(directory: Path, commit: str = PREVIOUS) -> str:
 def _adapt_to_interpreter(package: Path, commit: str) -> None:
     """Let a release's agent run on a Python that it did not support."""
     with open(package / "__init__.py", "a") as file:
-        if sys.version_info >= (3, 15):  # RLIM_INFINITY is no longer -1.
-            file.write(NEGATIVE_INFINITY)
+        file.write(NEGATIVE_INFINITY)
         if commit == COMMITS[0] and not hasattr(os, "pidfd_open"):  # conda's builds target an older C library.
             shutil.copy(REPOSITORY / "node/host/pidfds.py", package / "_pidfds.py")
             file.write(NEWER_SYSCALLS)

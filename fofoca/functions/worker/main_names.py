@@ -30,11 +30,9 @@ def reduce_named(value: Any) -> Any:
 
 
 def _value_of(alias: Any) -> Any:
-    if sys.version_info >= (3, 14):
-        import annotationlib
+    import annotationlib
 
-        return annotationlib.call_evaluate_function(alias.evaluate_value, annotationlib.Format.FORWARDREF)
-    return alias.__value__
+    return annotationlib.call_evaluate_function(alias.evaluate_value, annotationlib.Format.FORWARDREF)
 
 
 def _define(name: str, source: str, scope: dict[str, Any], is_global: bool) -> Any:

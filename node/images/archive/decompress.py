@@ -7,9 +7,9 @@ import bz2
 import gzip
 import lzma
 import re
-import sys
 import zlib
 from collections.abc import Callable, Iterator
+from compression import zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Protocol
@@ -18,11 +18,6 @@ from fofoca.tar.members import NotATar, TarError
 from fofoca.tar.reader import ByteSource
 from node.images.archive.entries import ArchiveLimits
 from node.images.errors import ArchiveError
-
-if sys.version_info >= (3, 14):
-    from compression import zstd
-else:
-    from backports import zstd
 
 XZ_MEMORY_BYTES_MAX = 256 * 2**20
 ZSTD_WINDOW_LOG_MAX = 28
