@@ -22,17 +22,17 @@ def search_python_path_last() -> None:
     if not python_path:
         return
     directories = {os.path.abspath(entry) for entry in python_path.split(os.pathsep)}
-    foreign = {path for path in directories if not os.path.exists(f"{path}/node/lab/layout.py")}
+    foreign = {path for path in directories if not os.path.exists(f"{path}/fofoca_cli/lab/layout.py")}
     sys.path.sort(key=lambda path: path in foreign)
 
 
 def main() -> None:
     try:
         search_python_path_last()
-        from node import cli
+        import fofoca_cli
 
-        cli.main()
-    except KeyboardInterrupt:  # This repeats `cli.run_command`, whose import may have been interrupted.
+        fofoca_cli.main()
+    except KeyboardInterrupt:  # This repeats `fofoca_cli.run_command`, whose import may have been interrupted.
         if not any(map(os.isatty, range(3))):
             sys.exit(130)
         sys.excepthook = lambda *_: None

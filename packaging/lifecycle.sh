@@ -43,7 +43,7 @@ other_agents() {
         process=${file%/cmdline}
         words=$(tr '\0' ' ' 2>/dev/null <"$file") || continue
         case $words in
-            /usr/lib/fofoca/bin/python3\ *fofoca\ agent\ * | /usr/lib/fofoca/bin/python3\ *node.cli\ agent\ *) ;;
+            /usr/lib/fofoca/bin/python3\ *fofoca\ agent\ * | /usr/lib/fofoca/bin/python3\ *fofoca_cli\ agent\ *) ;;
             *) continue ;;
         esac
         # Containers on this host may have packages of their own.

@@ -30,7 +30,7 @@ pytest.register_assert_rewrite(
     "tests.end_to_end.network_owners",
     "tests.end_to_end.slurm.batch_jobs",
     "tests.node.api.samples",
-    "tests.node.slurm.submissions",
+    "tests.fofoca_cli.slurm.submissions",
     "tests.scheduler.cluster",
     "tests.scheduler.home.harness",
     "tests.scheduler.home.own_task",
@@ -80,7 +80,7 @@ def pytest_configure(config: pytest.Config) -> None:
 def pytest_sessionstart(session: pytest.Session) -> None:
     """Cache the bytecode of edited modules. With PYTHONDONTWRITEBYTECODE, every command would compile them again."""
     if sys.dont_write_bytecode and not hasattr(session.config, "workerinput"):
-        for package in ("cluster", "fofoca", "node", "scheduler", "sim"):
+        for package in ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim"):
             compileall.compile_dir(session.config.rootpath / package, quiet=2)
 
 

@@ -22,7 +22,7 @@ LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-nfs-homes test-ansible test-selinux test-checkout
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
-PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/node/cli/test_copying_in.py
+PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/fofoca_cli/test_copying_in.py
 PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers features files host images network security volumes)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
@@ -128,7 +128,7 @@ host-images: packaging-tools
 	@$(BIN)/python -m tests.hosts build --debian $(DEBIAN)
 
 test-references: setup ## Compare the stored references with real Slurm and Docker
-	@$(BIN)/python -m tests.node.slurm.conformance
+	@$(BIN)/python -m tests.fofoca_cli.slurm.conformance
 	@$(BIN)/python -m tests.end_to_end.docker.conformance
 
 test-system-container: setup ## Check a system container in a running lab of two nodes

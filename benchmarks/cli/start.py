@@ -15,8 +15,8 @@ import sys
 import time
 from pathlib import Path
 
+from fofoca_cli.lab import layout
 from node.host.public_programs import PROGRAMS_DIRECTORY, public_python
-from node.lab import layout
 
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
 from steps import fofoca_lab

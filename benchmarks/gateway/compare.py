@@ -39,12 +39,12 @@ sys.path += [str(Path(__file__).parents[1] / "runtime"), str(Path(__file__).pare
 from lab import lab, percentile
 from start_overhead import make_image, raw_lxc_runtime
 
+from fofoca_cli.lab import state
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
 from node.features.gateway.proxy.catalogue import DEMO
 from node.host.cgroups import remove_tree
-from node.lab import state
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec
 

@@ -23,7 +23,7 @@ from pathlib import Path
 import msgspec
 
 from benchmarks.queue import lab
-from node.lab import layout
+from fofoca_cli.lab import layout
 from scheduler.home.usage import DAY_S, UsageKey, UsageTotals
 
 WARM_UP_SITES = 100

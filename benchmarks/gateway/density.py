@@ -35,7 +35,7 @@ from typing import Any, NamedTuple
 
 import psutil
 
-from node.lab import cleanup, layout
+from fofoca_cli.lab import cleanup, layout
 
 FOFOCA = shutil.which("fofoca", path=Path(sys.executable).parent) or "fofoca"
 os.environ.setdefault("FOFOCA_LAB", "density")

@@ -50,7 +50,7 @@ class Agent:
 
     def __enter__(self) -> Agent:
         self.process = subprocess.Popen(
-            [sys.executable, "-m", "node.cli", "agent", "--config", str(self.config)], stderr=subprocess.DEVNULL
+            [sys.executable, "-m", "fofoca_cli", "agent", "--config", str(self.config)], stderr=subprocess.DEVNULL
         )
         deadline = time.monotonic() + 60
         while time.monotonic() < deadline:

@@ -29,8 +29,8 @@ from goals import Goal, show
 from lab import Client, agents, agents_cpu_s, command, job, lab
 
 from cluster.history import Segment
+from fofoca_cli.lab import layout, state
 from node.history.catalogue import SEGMENTS
-from node.lab import layout, state
 from node.security import keys
 from node.security.tokens import Role, Tokens
 from node.store.cache_file import write_records

@@ -13,8 +13,8 @@ from typing import Any
 
 import psutil
 
-from node.lab import state as record
-from node.lab import status
+from fofoca_cli.lab import state as record
+from fofoca_cli.lab import status
 
 FINAL = ("succeeded", "failed", "cancelled", "lost")
 HA_NODES = 3

@@ -25,7 +25,7 @@ ROOT = Path(__file__).resolve().parents[2]
 REST_S = 1.0
 READY = re.compile(r"(^|agent: )ready\b")
 IDLE = "import sys, trio; print('ready', file=sys.stderr, flush=True); trio.run(trio.sleep_forever)"
-MAIN = "from node.cli import main; main()"
+MAIN = "from fofoca_cli import main; main()"
 
 
 class Cost(NamedTuple):

@@ -28,7 +28,7 @@ import psutil
 from other_runtimes import Run, Timing, make_stamp_image
 from start_overhead import percentile
 
-from node.lab import state
+from fofoca_cli.lab import state
 
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
 from lab import command, lab
@@ -157,7 +157,7 @@ def disk_sync_ms(top: Path) -> float:
 
 
 def _runs_agent(cmdline: list[str], configs: set[str]) -> bool:
-    return not configs.isdisjoint(cmdline) and cmdline[2:4] == ["node.cli", "agent"]
+    return not configs.isdisjoint(cmdline) and cmdline[2:4] == ["fofoca_cli", "agent"]
 
 
 def report(running: list[float], summary: dict[str, float], as_json: bool) -> None:

@@ -51,7 +51,7 @@ print(json.dumps([status, usage.ru_utime + usage.ru_stime, usage.ru_maxrss / 102
 
 def measure(name: str, count: int, *words: object) -> Row:
     """Run `fofoca sim run` in a separate process and return its resource usage."""
-    row, result = _process(name, count, [sys.executable, "-m", "node.cli", "sim", "run", *map(str, words), "--json"])
+    row, result = _process(name, count, [sys.executable, "-m", "fofoca_cli", "sim", "run", *map(str, words), "--json"])
     main = result.get("avg_bounded_slowdown", result.get("allocated_fraction"))
     return {**row, "result": round(main, 4)}
 

@@ -19,7 +19,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from benchmarks.sim.site_week import MONDAY_UNIX_S, WEEK_S, write_site
-from node.cli.sim.compare_sides import load_sides
+from fofoca_cli.sim.compare_sides import load_sides
 from sim.planning.compare import (
     ClusterComparison,
     Replay,
@@ -130,7 +130,7 @@ def measure_time(directory: Path, jobs: int, load: float, *, preemption: bool) -
     change = ["preemption/default", "mode=requeue"] if preemption else ["account/a0", "shares=10"]
     arguments = [f"{directory}/dump", f"{directory}/slurm.conf,{directory}/assoc", "--set", *change]
     began = time.monotonic()
-    subprocess.run([sys.executable, "-m", "node.cli", "sim", "compare", *arguments], check=True)
+    subprocess.run([sys.executable, "-m", "fofoca_cli", "sim", "compare", *arguments], check=True)
     usage = resource.getrusage(resource.RUSAGE_CHILDREN)
     print(f"{time.monotonic() - began:.0f} s, {usage.ru_utime + usage.ru_stime:.0f} CPU s")
 

@@ -21,7 +21,7 @@ from random import Random
 import psutil
 
 from benchmarks.sim import site_week
-from node.cli.sim.scenario_files import read_scenario
+from fofoca_cli.sim.scenario_files import read_scenario
 from sim.purchase.calibration import WaitModel
 from sim.replay.fast_queue import JobCache
 from sim.replay.workload import DAY_S
@@ -76,7 +76,7 @@ def total_memory_bytes(parent: psutil.Process) -> int:
 def measure(directory: Path, options: list[str]) -> str:
     """Run the command in a separate process, and return its recommendation and its resource usage."""
     result = directory / "plan.json"
-    command = [sys.executable, "-m", "node.cli", "sim", "plan", *PLAN, *options]
+    command = [sys.executable, "-m", "fofoca_cli", "sim", "plan", *PLAN, *options]
     began = time.perf_counter()
     peak_bytes = 0
     with result.open("wb") as out, subprocess.Popen(command, cwd=directory, stdout=out) as process:

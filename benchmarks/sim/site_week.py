@@ -122,7 +122,7 @@ def write_site(directory: Path, count: int, load: float, span_s: int = WEEK_S, c
 def run_sim(directory: Path, words: list[str]) -> tuple[bytes, str]:
     """Run `fofoca sim` in a separate process, and return its output and a summary of its resource usage."""
     began = time.perf_counter()
-    command = [sys.executable, "-m", "node.cli", "sim", *words]
+    command = [sys.executable, "-m", "fofoca_cli", "sim", *words]
     done = subprocess.run(command, cwd=directory, stdout=subprocess.PIPE, check=False)
     is_plan_without_purchase = done.returncode == 2 and done.stdout
     if not is_plan_without_purchase:

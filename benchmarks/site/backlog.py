@@ -19,7 +19,7 @@ import trio
 
 from benchmarks.site import reference
 from benchmarks.site.loop_meter import LoopMeter
-from node.slurm.brief_lists import BRIEF_FIELDS
+from fofoca_cli.slurm.brief_lists import BRIEF_FIELDS
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, preload, simulate
 
 HOME = "n2"

@@ -2,7 +2,7 @@
 
     python -m benchmarks.site.commands [--jobs 20000] [--users 100] [--only fofoca]
 
-Run it as root. It needs the packages of tests/node/slurm/reference/slurm.sh, and creates temporary accounts.
+Run it as root. It needs the packages of tests/fofoca_cli/slurm/reference/slurm.sh, and creates temporary accounts.
 
 Each system has three nodes, one per partition, and one running job fills each node. The lab is highly available and
 has default settings. Slurm has accounting, and default scheduler parameters apart from `defer`, which makes its
@@ -34,10 +34,10 @@ import psutil
 
 from benchmarks.queue import lab
 from benchmarks.site import reference
-from node.lab.layout import users_socket
-from node.slurm.options.request import Submission, job_body
+from fofoca_cli.lab.layout import users_socket
+from fofoca_cli.slurm.options.request import Submission, job_body
 
-SLURM_SCRIPT = Path(__file__).parents[2] / "tests/node/slurm/reference/slurm.sh"
+SLURM_SCRIPT = Path(__file__).parents[2] / "tests/fofoca_cli/slurm/reference/slurm.sh"
 SLURM_PORT = 16_917
 SCRIPT = "#!/bin/sh\nsleep 36000\n"
 NODES = dict(zip(("n1", "n2", "n3"), reference.PARTITIONS, strict=True))

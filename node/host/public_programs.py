@@ -15,7 +15,7 @@ from fofoca.local_system import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
 from node.host.slurm_commands import SLURM_COMMANDS
 
-PACKAGES = ("cluster", "fofoca", "node", "scheduler", "sim")
+PACKAGES = ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim")
 DEPENDENCIES = ("click", "cryptography", "msgpack", "msgspec", "psutil", "pyyaml", "rich", "sortedcontainers")
 """The distributions that the user-facing programs need. The agent needs more."""
 DISK_RESERVE_BYTES = 1 << 30
@@ -26,18 +26,19 @@ MODULES_DIRECTORY = "programs"
 """The name of the directory for the copied modules, in the agent's data directory."""
 LAUNCHER_DIRECTORY = "launcher"
 """The name of the directory for the command server's client, beside the copies of the modules."""
-SLURM = "node.slurm.commands.program:main"
-PROGRAMS = {"fofoca": "node.cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
+SLURM = "fofoca_cli.slurm.commands.program:main"
+PROGRAMS = {"fofoca": "fofoca_cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 """The programs that an agent provides to the host's users and their jobs, as MODULE:FUNCTION by name.
 
-The Slurm commands use node/slurm/commands/program.py, which imports very little because it starts so often.
+The Slurm commands use fofoca_cli/slurm/commands/program.py, which imports very little because it starts so often.
 """
 PRECOMPILED = {
     "fofoca": ("", "transport"),
-    "node": (
-        *("", "base", "base/notation", "base/terminal", "host", "command_support", "command_support/server"),
-        *("slurm", "slurm/commands", "slurm/options", "slurm/output", "cli", "cli/commands", "cli/options"),
+    "fofoca_cli": (
+        *("", "commands", "options", "support", "support/server"),
+        *("slurm", "slurm/commands", "slurm/options", "slurm/output"),
     ),
+    "node": ("", "base", "base/notation", "base/terminal", "host"),
     "scheduler": ("", "model"),
 }
 """The subpackages to precompile, because scripts call the commands that import them in loops."""

@@ -27,7 +27,7 @@ class Value(NamedTuple):
     """The command-line syntax of an option's value."""
 
     form: str = "text"
-    """The name of the value's parser in node/cli/options/forms.py."""
+    """The name of the value's parser in fofoca_cli/options/forms.py."""
     shown: str = ""
     """The placeholder for the value in the help."""
     low: int | None = None

@@ -7,7 +7,7 @@ To add an option, add a field to its struct in `scheduler/model/spec/`, a row to
 implements it.
 
 The CLI starts without importing msgspec, so this module must not import the structs.
-tests/node/cli/test_option_table.py checks that the table and the structs match.
+tests/fofoca_cli/test_option_table.py checks that the table and the structs match.
 """
 
 from scheduler.model.gang_options import GANG

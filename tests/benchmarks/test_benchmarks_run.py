@@ -16,8 +16,8 @@ import pytest
 
 from benchmarks import chart
 from benchmarks.sim.sites.true_queue import WEEK_S
+from fofoca_cli.lab.hosts import FORK_ABOVE_NODES, has_etcd
 from node.containers.runtime.factory import lxc_problems
-from node.lab.hosts import FORK_ABOVE_NODES, has_etcd
 from tests.end_to_end.browser import BROWSER
 
 pytestmark = pytest.mark.slow

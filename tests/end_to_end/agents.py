@@ -18,8 +18,8 @@ from typing import Any
 
 import trio
 
+from fofoca_cli.lab.configuration import endpoints
 from node.containers.runtime.factory import open_runtime
-from node.lab.configuration import endpoints
 from node.security.keys import ClusterKeys, write_keys
 from node.security.tokens import Tokens
 from tests.end_to_end.command_line import eventually
@@ -33,7 +33,7 @@ FOR_ALL_USERS = """
 import runpy
 from node.agent import plain_processes
 plain_processes.restriction = lambda *_: ""
-runpy.run_module("node.cli", run_name="__main__")
+runpy.run_module("fofoca_cli", run_name="__main__")
 """
 """An agent that admits regular users although the tests run as root, whose files another account could not use."""
 
@@ -44,7 +44,7 @@ class AgentProcess:
     def __init__(self, config: Path, data: Path, url: str) -> None:
         self.token = ""
         self.environment: dict[str, str] = {}
-        self.program = ("-m", "node.cli")
+        self.program = ("-m", "fofoca_cli")
         self.config = config
         self.data = data
         self.url = url

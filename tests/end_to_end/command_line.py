@@ -124,7 +124,7 @@ def files_below(top: Path) -> list[Path]:
 
 def lab_leftovers(lab: str) -> list[str]:
     """Return the resources that a lab has left on this machine."""
-    from node.lab import cleanup
+    from fofoca_cli.lab import cleanup
 
     before = os.environ.get("FOFOCA_LAB")
     os.environ["FOFOCA_LAB"] = lab

@@ -17,7 +17,7 @@ import tempfile
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from node.lab import state
+from fofoca_cli.lab import state
 from tests import host_state
 from tests.host_state import Snapshot
 

@@ -50,7 +50,7 @@ class Load:
     """A steady load that the first of the nodes sends to the given ports of all the nodes."""
 
     def __init__(self, lab: CommandLine, nodes: Sequence[str], ports: Sequence[int] = (8088,)) -> None:
-        command = [sys.executable, "-m", "node.cli", "lab", "exec", nodes[0], "--", sys.executable, "-c", LOAD]
+        command = [sys.executable, "-m", "fofoca_cli", "lab", "exec", nodes[0], "--", sys.executable, "-c", LOAD]
         self._process = subprocess.Popen(
             [*command, *(_address(node, port) for node in nodes for port in ports)],
             stdin=subprocess.PIPE,

@@ -28,8 +28,8 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 
+from fofoca_cli.lab.host_process import enter_network, set_network
 from node.images.busybox import build_busybox_rootfs
-from node.lab.host_process import enter_network, set_network
 from tests.end_to_end.command_line import FOFOCA, TIMEOUT_FACTOR, eventually
 from tests.node.images.docker_registry import DockerRegistry
 from tests.node.images.packing import configuration

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.lab.configuration import endpoints
+from fofoca_cli.lab.configuration import endpoints
 from node.security.keys import create_key
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import eventually
@@ -46,7 +46,7 @@ def write_config(directory: Path, **changes: str) -> Path:
 def startup_error(config: Path) -> str:
     """Run an agent that must refuse to start with exit code 2, and return its one-line error."""
     done = subprocess.run(
-        [sys.executable, "-m", "node.cli", "agent", "--config", str(config)],
+        [sys.executable, "-m", "fofoca_cli", "agent", "--config", str(config)],
         capture_output=True, text=True, timeout=30, check=False,
     )  # fmt: skip
     (line,) = done.stderr.splitlines()
@@ -109,7 +109,9 @@ def test_sigterm_stops_agent_that_waits_for_seeds(tmp_path: Path) -> None:
     config = write_config(tmp_path, cluster=f'seeds = ["127.0.0.1:9"]\nkey_file = "{tmp_path}/key"')
     log = tmp_path / "log"
     with log.open("wb") as stderr:
-        waiting = subprocess.Popen([sys.executable, "-m", "node.cli", "agent", "--config", str(config)], stderr=stderr)
+        waiting = subprocess.Popen(
+            [sys.executable, "-m", "fofoca_cli", "agent", "--config", str(config)], stderr=stderr
+        )
     try:
         eventually("it waits", lambda: "waiting for a seed" in log.read_text())
         waiting.send_signal(signal.SIGTERM)

@@ -347,7 +347,7 @@ def processes_of(fofoca: CommandLine, name: str, shell_script: str = COUNT) -> l
     A shell's child has the same command line until it executes its program, so only the parents count.
     """
     script = (
-        "import sys, psutil; from node.lab import cleanup, status;"
+        "import sys, psutil; from fofoca_cli.lab import cleanup, status;"
         "below = cleanup.descendants(status.node_of(status.running(), sys.argv[1]).keeper_pid);"
         "parents = {process.pid: process.info['ppid'] for process in psutil.process_iter(['ppid', 'cmdline'])"
         " if process.pid in below and sys.argv[2] in (process.info['cmdline'] or [])[2:3]};"

@@ -6,7 +6,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from node.lab import state
+from fofoca_cli.lab import state
 from tests.end_to_end.command_line import CommandLine, eventually
 
 CORES = os.sched_getaffinity(0)

@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from fofoca_cli.lab import state
 from node.containers.runtime.factory import lxc_problems
-from node.lab import state
 from tests.end_to_end.command_line import CommandLine
 from tests.end_to_end.docker.conformance import ANSWERS, run_cases
 from tests.end_to_end.docker.images import MISSING

@@ -9,8 +9,8 @@ import trio
 
 from cluster import Member, Status
 from cluster.replication.model import EtcdMembership, Fault, HaNodeStatus, LedgerLocation
+from fofoca_cli.lab.configuration import endpoints
 from node.config.agent import from_tables
-from node.lab.configuration import endpoints
 from node.ledger.etcd.client import EtcdClient, EtcdError, put, transact
 from node.ledger.etcd.homes import list_homes
 from node.ledger.managed_etcd import member_calls

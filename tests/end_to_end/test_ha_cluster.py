@@ -18,7 +18,7 @@ JOBS = 500
 SMALL = ("--cpu", "100m", "--memory", "16M")
 BULK_TIMEOUT_S = 300.0
 SUBMIT = f"""
-from node.command_support.connect import agents
+from fofoca_cli.support.connect import agents
 for _ in range({JOBS}):
     job = {{"argv": ["sleep", "0.2"], "cpu_milli": 100, "memory_bytes": 16 << 20}}
     print(agents().post("/v1/jobs", job).json()["id"])

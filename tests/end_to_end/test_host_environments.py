@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 import pytest
 
-from node.command_support.connect import IN_LAB
+from fofoca_cli.support.connect import IN_LAB
 from node.containers.runtime.factory import lxc_problems
 from tests.end_to_end.command_line import FOFOCA, CommandLine, eventually
 

@@ -9,8 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from fofoca_cli.lab import unit_limits
 from node.containers.runtime.factory import lxc_problems
-from node.lab import unit_limits
 from tests import host_state
 from tests.end_to_end.command_line import CommandLine
 from tests.end_to_end.host_check import HostCheck

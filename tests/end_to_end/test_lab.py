@@ -30,7 +30,7 @@ def nothing_before_and_after(fofoca: CommandLine) -> Iterator[None]:
 
 
 def record_of(fofoca: CommandLine) -> Path:
-    script = "from node.lab import state; print(state.path())"
+    script = "from fofoca_cli.lab import state; print(state.path())"
     done = subprocess.run(
         [sys.executable, "-c", script], capture_output=True, text=True, env=fofoca.full_environment(), check=True
     )

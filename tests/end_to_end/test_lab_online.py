@@ -153,7 +153,7 @@ class TestSealedLab:
         """Start the lab in a project whose modules have the names of Fofoca's."""
         world.environment |= BUSYBOX_LAB
         project = tmp_path_factory.mktemp("project")
-        for name in ("node", "scheduler", "cluster", "fofoca", "trio", "queue"):
+        for name in ("node", "fofoca_cli", "scheduler", "cluster", "fofoca", "trio", "queue"):
             (project / f"{name}.py").write_text("raise SystemExit('the wrong module')\n")
         world.output("env", f"PYTHONPATH=.:{project}", FOFOCA, "lab", "up", "--nodes", "1", directory=project)
 

@@ -12,8 +12,8 @@ import pytest
 import trio
 
 from cluster import KeyRing
+from fofoca_cli.lab.configuration import endpoints
 from node.agent.home_identity import NEWEST
-from node.lab.configuration import endpoints
 from node.peers.name_check import NameCheck
 from node.security.keys import read_keys
 from node.security.tokens import Tokens

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from node.lab import layout
+from fofoca_cli.lab import layout
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.network_owners import NETWORK_MARKS, SERVE, SMALL, Owners
 from tests.end_to_end.slurm.accounts import temporary_account

@@ -23,7 +23,7 @@ mounted = Path(config.data_dir) / "staging" / "1.0.1"
 mounted.mkdir(parents=True)
 run(f"mount --bind /usr {mounted}")
 run("ip link add port0 type veth peer name port1 && ip link set port0 master shared0")
-from node.cli.program import run as fofoca
+from fofoca_cli.program import run as fofoca
 def shutdown(*options):
     try:
         return fofoca(["node", "shutdown", "--for-good", "--config", sys.argv[1], *options]) or 0

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from fofoca.transport.agents import AgentAddress, Agents
+from fofoca_cli.lab import state
 from node.containers.runtime.factory import lxc_problems
-from node.lab import state
 from tests.end_to_end.command_line import CommandLine
 from tests.start_paths import START_PATHS
 from tests.waiting import eventually

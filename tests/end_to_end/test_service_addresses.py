@@ -8,9 +8,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from fofoca_cli.lab import layout
 from node.containers.runtime.factory import lxc_problems
 from node.images.busybox import build_busybox_rootfs
-from node.lab import layout
 from node.network.dns.snapshot import read_snapshot
 from tests.end_to_end.command_line import CommandLine, CommandResult, eventually
 from tests.end_to_end.load import Load

@@ -15,7 +15,7 @@ from unittest.mock import patch
 
 import pytest
 
-from node.lab import control, status
+from fofoca_cli.lab import control, status
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.network_owners import NETWORK_MARKS
 

@@ -13,7 +13,7 @@ import pytest
 from fofoca.archives import ArchiveError, extract
 from fofoca.tar.members import TarError
 from fofoca.tar.reader import TarReader
-from node.cli.commands.cp import TarExtractor
+from fofoca_cli.commands.cp import TarExtractor
 from node.containers.runtime.protocol import COPY_HELPER
 from node.volumes.transfer import WORKER
 

@@ -3,10 +3,10 @@
 import re
 from pathlib import Path
 
+from fofoca_cli.commands import settings
+from fofoca_cli.compose import document, values, yaml_reader
+from fofoca_cli.options import environment
 from node.base.notation import toml_files
-from node.cli.commands import settings
-from node.cli.compose import document, values, yaml_reader
-from node.cli.options import environment
 from node.config.agent import AgentConfig
 from node.peers.events.log import OTHER_EVENTS_SHARE
 from node.volumes import registry, transfers

@@ -92,6 +92,6 @@ def _install_for_windows(python: Path) -> None:
     install += ["--python-platform=windows", f"--python-version={WINDOWS_VERSION}", f"--target={target}"]
     # Later builds of cryptography need a library that Wine 8 lacks.
     subprocess.run([*install, *project["project"]["dependencies"], "cryptography<43"], check=True)
-    for package in ("cluster", "fofoca", "node", "scheduler", "sim"):
+    for package in ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim"):
         shutil.copytree(ROOT / package, target / package)
     shutil.copy(ROOT / "_fofoca_main.py", target)

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.run import run
-from node.cli.sim.size import size
-from node.cli.sim.sweep import sweep
+from fofoca_cli.sim.run import run
+from fofoca_cli.sim.size import size
+from fofoca_cli.sim.sweep import sweep
 from scheduler.core.clock import WallClock
 from scheduler.home.usage import UsageCounters, UsageKey, UsageTotals
 from scheduler.home.usage_days import OpenDay

@@ -49,7 +49,7 @@ def test_faulty_policy_stops_the_command_with_its_traceback(options: tuple[str, 
     Path("cluster.toml").write_text('[[node]]\nname = "n"\ncount = 2\ncpu = 4\nmemory = "4G"\n')
     Path("jobs.swf").write_text("1 0 0 10 1 -1 -1 1 10 -1 1 1 1 -1 1 -1 -1 -1\n")
     arguments = ["sim", "run", "jobs.swf", "--cluster", "cluster.toml", "--placement", "mine:faulty", *options]
-    done = subprocess.run([sys.executable, "-m", "node.cli", *arguments], capture_output=True, text=True, check=False)
+    done = subprocess.run([sys.executable, "-m", "fofoca_cli", *arguments], capture_output=True, text=True, check=False)
     assert done.returncode == 2
     assert 'mine.py", line 3, in faulty' in done.stderr
 

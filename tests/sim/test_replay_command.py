@@ -16,7 +16,7 @@ CONTRACT = {"jobs", "avg_bounded_slowdown", "mean_wait_s", "max_wait_s", "makesp
 
 
 def fofoca(*words: object) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, "-m", "node.cli", "sim", "run", *map(str, words)]
+    command = [sys.executable, "-m", "fofoca_cli", "sim", "run", *map(str, words)]
     return subprocess.run(command, capture_output=True, text=True, timeout=300, check=False)
 
 
@@ -141,7 +141,7 @@ def test_progress_is_shown_on_terminal_and_interrupt_prints_partial_results(tmp_
     shapes = ((job, 500 + job * 7 % 9000, 1 + job % 60) for job in range(30_000))
     rows = (f"{job} 0 -1 {run} 1 -1 -1 {need} 20000 -1 1 1 -1 -1 -1 -1 -1 -1\n" for job, run, need in shapes)
     trace.write_text("; MaxProcs: 64\n" + "".join(rows))
-    command = [sys.executable, "-m", "node.cli", "sim", "run", str(trace), "--policy", "conservative", "--json"]
+    command = [sys.executable, "-m", "fofoca_cli", "sim", "run", str(trace), "--policy", "conservative", "--json"]
     terminal, side = os.openpty()
     running = subprocess.Popen(command, stdout=subprocess.PIPE, stderr=side, text=True)
     try:

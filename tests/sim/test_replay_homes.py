@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.run import run
+from fofoca_cli.sim.run import run
 from scheduler.core.records import JOBS
 from scheduler.model.job_id import home_number
 from sim.agents.many_homes import ManyHomes, ManyHomesConfig, replay_homes

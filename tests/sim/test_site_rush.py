@@ -5,8 +5,8 @@ import json
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.rush import rush as rush_command
-from node.command_support.exit_codes import CommandError
+from fofoca_cli.sim.rush import rush as rush_command
+from fofoca_cli.support.exit_codes import CommandError
 from sim.agents.site_rush import Rush, replay
 
 MIB = 1 << 20

@@ -7,11 +7,11 @@ from random import Random
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.plan import plan
-from node.cli.sim.run import run
-from node.cli.sim.site import site
-from node.cli.sim.size import size
-from node.cli.sim.sweep import sweep
+from fofoca_cli.sim.plan import plan
+from fofoca_cli.sim.run import run
+from fofoca_cli.sim.site import site
+from fofoca_cli.sim.size import size
+from fofoca_cli.sim.sweep import sweep
 from sim.errors import BadTrace
 from sim.traces.batch import SlurmRules, read_batch
 from tests.sim.history_formats import BEGIN_S, FORMATS, LIMIT_S, Run, grid_engine, grid_engine_json, history, json_job

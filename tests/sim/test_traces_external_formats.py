@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.run import run
+from fofoca_cli.sim.run import run
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.workload import Details, Job

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.model import model
+from fofoca_cli.sim.model import model
 from sim.errors import BadValue
 from sim.replay.workload import SHAPES, lublin, services
 from sim.traces.openb import read_visits

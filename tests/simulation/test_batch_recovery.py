@@ -5,8 +5,8 @@ from urllib.parse import quote
 import pytest
 import trio
 
-from node.slurm.job_listing import lines
-from node.slurm.output.node_outages import outages
+from fofoca_cli.slurm.job_listing import lines
+from fofoca_cli.slurm.output.node_outages import outages
 from scheduler.model.reasons import SET_DOWN
 from tests.simulation.cluster import HostSpec, simulate, simulated
 from tests.simulation.support.batch_jobs import after, call, states, submit

@@ -5,9 +5,9 @@ from dataclasses import replace
 import pytest
 import trio
 
+from fofoca_cli.slurm.job_listing import lines
 from node.containers.runtime.errors import StartError
 from node.host.accounts import AccountMismatch
-from node.slurm.job_listing import lines
 from tests.node.containers.runtime.fake_runtime import FakeRuntime
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
 from tests.simulation.edges.runtime import SimulatedRuntime

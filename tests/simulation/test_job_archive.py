@@ -9,11 +9,11 @@ from contextlib import closing
 import pytest
 import trio
 
+from fofoca_cli.slurm.output.accounting import records
 from node.features.backup import archive
 from node.features.backup.merge import merge
 from node.history.catalogue import Catalogue
 from node.history.segment_file import digest_of
-from node.slurm.output.accounting import records
 from scheduler.home.job_ids import stored_timelines
 from scheduler.model.timeline import timeline_of
 from tests.simulation.cluster import HostSpec, simulated

@@ -4,7 +4,7 @@ import time
 
 import trio
 
-from node.cli.commands.nodes import _node_row
+from fofoca_cli.commands.nodes import _node_row
 from tests.simulation.cluster import IMAGE, HostSpec, simulate
 
 

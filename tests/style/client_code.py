@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
-from node.cli.grammar import ENTRIES, VERBS
+from fofoca_cli.grammar import ENTRIES, VERBS
 from tests.style.syntax import all_nodes, parsed
 
 ROOT = Path(__file__).parents[2]
@@ -24,7 +24,7 @@ LINUX_FROM_HERE = ("require_linux(", "sys.platform != 'linux'")
 def client_modules() -> dict[Path, list[Path]]:
     """Return each module with the chain of imports that leads to it."""
     sources = [entry.source for entry in ENTRIES.values()] + [s for verbs in VERBS.values() for s in verbs.values()]
-    commands = [ROOT / f"node/cli/commands/{source.partition(':')[0]}.py" for source in sources if ":" in source]
+    commands = [ROOT / f"fofoca_cli/commands/{source.partition(':')[0]}.py" for source in sources if ":" in source]
     library = [path for path in (ROOT / "fofoca").rglob("*.py") if not relative(path).startswith(IN_TASKS)]
     pending = [ROOT / "_fofoca_main.py", *sorted({*commands, *library, *(ROOT / "sim").rglob("*.py")})]
     chains = {path: [path] for path in pending}
@@ -68,8 +68,8 @@ def _requires_linux(statement: ast.AST) -> bool:
 
 @cache
 def _linux_functions() -> set[ast.FunctionDef]:
-    """Return the commands that begin with `require_linux`, and the functions of node/cli that only they use."""
-    functions = [(path, s) for path in (ROOT / "node/cli").rglob("*.py") for s in parsed(path).body]
+    """Return the commands that begin with `require_linux`, and the functions of fofoca_cli that only they use."""
+    functions = [(path, s) for path in (ROOT / "fofoca_cli").rglob("*.py") for s in parsed(path).body]
     users = defaultdict(set)
     for path, statement in functions:
         imports = (node for node in all_nodes(path) if isinstance(node, ast.ImportFrom))

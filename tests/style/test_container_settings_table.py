@@ -6,7 +6,7 @@ from pathlib import Path
 
 import msgspec
 
-from node.cli import manual
+from fofoca_cli import manual
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.life import Life

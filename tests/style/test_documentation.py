@@ -4,9 +4,9 @@ import re
 
 import click
 
-from node.cli import manual
-from node.cli.options.job import groups
-from node.cli.program import program
+from fofoca_cli import manual
+from fofoca_cli.options.job import groups
+from fofoca_cli.program import program
 from tests.style.pages import ROOT, anchors
 
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")]
@@ -20,7 +20,7 @@ FRONT = (
 
 
 def test_cli_reference_is_up_to_date() -> None:
-    """`python -m node.cli.manual` regenerates docs/reference/cli.md."""
+    """`python -m fofoca_cli.manual` regenerates docs/reference/cli.md."""
     assert (ROOT / "docs/reference/cli.md").read_text() == manual.markdown()
 
 
@@ -115,7 +115,7 @@ def test_links_to_headings_resolve() -> None:
 def test_architecture_page_lists_actual_packages() -> None:
     page = (ROOT / "docs/internals/architecture.md").read_text()
     tables = dict(re.findall(r"(?m)^\| `(\w+)/` \| Responsibility \|\n((?:\|.*\n)+)", page))
-    assert tables.keys() == {"scheduler", "node", "sim", "fofoca"}
+    assert tables.keys() == {"scheduler", "node", "fofoca_cli", "sim", "fofoca"}
     for package, rows in tables.items():
         listed = set(re.findall(r"(?m)^\| `(\w+)/` \|", rows))
         assert listed == {path.parent.name for path in (ROOT / package).glob("*/__init__.py")}
@@ -130,7 +130,7 @@ def test_every_alert_links_to_its_runbook() -> None:
 
 
 def test_exit_codes_are_documented() -> None:
-    from node.command_support import exit_codes
+    from fofoca_cli.support import exit_codes
 
     text = (ROOT / "docs/reference/cli.md").read_text()
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
@@ -139,8 +139,8 @@ def test_exit_codes_are_documented() -> None:
 
 def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
     """Each new exit code or API error needs a row in docs/operations/troubleshooting.md."""
+    from fofoca_cli.support import exit_codes
     from node.api.framework.problems import _PROBLEM_TYPES
-    from node.command_support import exit_codes
 
     text = (ROOT / "docs/operations/troubleshooting.md").read_text().partition("\n## Exit codes\n")[2]
     codes = {value for name, value in vars(exit_codes).items() if name.isupper() and isinstance(value, int)}
@@ -151,7 +151,9 @@ def test_every_exit_code_and_api_error_has_troubleshooting_entry() -> None:
 
 
 def test_every_error_code_is_in_api_reference() -> None:
-    sources = (path.read_text() for package in ("node", "scheduler") for path in (ROOT / package).rglob("*.py"))
+    sources = (
+        path.read_text() for package in ("node", "fofoca_cli", "scheduler") for path in (ROOT / package).rglob("*.py")
+    )
     codes = {code for text in sources for code in re.findall(r'(?:error_code = |code=)"([a-z-]+)"', text)}
     documented = set(re.findall(r"`([a-z-]+)`", (ROOT / "docs/reference/http-api.md").read_text()))
     assert codes - documented == {"not-confirmed"}, "only the command line raises that one"

@@ -10,7 +10,7 @@ NAMED = re.compile(r'^(?:(?:GOSSIP|LOAD|REPORT|DRAIN)_)?KEY = "(\w+)"', re.MULTI
 
 def test_gossip_keys_are_unique() -> None:
     sources = [path for package in ("node", "scheduler") for path in (ROOT / package).rglob("*.py")]
-    texts = [path.read_text() for path in sources if "cli" not in path.parts]
+    texts = [path.read_text() for path in sources]
     keys = Counter(key for text in texts for key in NAMED.findall(text))
     assert {"load", "report", "objects", "past"} <= set(keys)
     assert [key for key, count in keys.items() if count > 1] == []

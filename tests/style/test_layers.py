@@ -13,15 +13,16 @@ from tests.style import client_code
 from tests.style.syntax import all_nodes, imports, parsed
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
+PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca_cli", "fofoca")
 MAY_IMPORT = {
     "scheduler": set(),
     "cluster": set(),
     "sim": {"scheduler", "cluster"},
     "node": {"scheduler", "cluster", "fofoca"},
     "fofoca": set(),
+    "fofoca_cli": {"scheduler", "cluster", "sim", "fofoca", "node"},
 }  # fmt: skip
-ONLY_HERE_SIM = ("node/cli/", "node/features/start_forecasts.py", "scheduler/backfill.py")
+ONLY_HERE_SIM = "node/features/start_forecasts.py"
 # A subpackage may import only from those to its left. "." stands for its other modules.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
@@ -29,28 +30,28 @@ ORDER = {
     "cluster": "gossip < . < replication | store | problems",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes
-        < ledger | containers | version < driver < operations < features < api < agent < lab
-        < command_support < slurm < cli""",
+        < ledger | containers | version < driver < operations < features < api < agent""",
+    "fofoca_cli": "lab < support < slurm < .",
     "node/base": ". < terminal < notation < http < client",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
     "node/features": "gateway < ingress | backup | problems | .",
     "node/features/gateway": "sites < proxy",
-    "node/slurm": ". < options < output | site_import < commands",
+    "fofoca_cli/slurm": ". < options < output | site_import < commands",
     "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
         < client_code""",
 }
-# Thin compatibility modules for the import paths that the released manual used.
-OLD_PATHS = {"node/cli/slurm/program.py", "scheduler/backfill.py", "scheduler/model/__init__.py"}
+# These directories belong to the `fofoca` command, whose other modules are directly in its package.
+COMMAND_PARTS = {f"fofoca_cli/{name}" for name in ("commands", "compose", "lxc_import", "options", "sim")}
 MODULE_NAME = re.compile(rf"({'|'.join(PACKAGES)})(\.\w+)+(:\w+)?")
 # The modules that these files name are not loaded by their code.
 NOT_USED = {
-    ("node/host/public_programs.py", "node.slurm.commands.program"),  # It is written into the installed scripts.
+    ("node/host/public_programs.py", "fofoca_cli.slurm.commands.program"),  # It is written into the installed scripts.
     # These start the `fofoca` command as a program.
-    ("node/host/public_programs.py", "node.cli"),
-    ("node/lab/configuration.py", "node.cli"),
-    ("node/lab/demo.py", "node.cli"),
+    ("node/host/public_programs.py", "fofoca_cli"),
+    ("fofoca_cli/lab/configuration.py", "fofoca_cli"),
+    ("fofoca_cli/lab/demo.py", "fofoca_cli"),
 }
 PRIVATE_STATE = {"_parts", "_home", "_stored_usage", "_events", "_messages", "_seed"}
 PURE = ("scheduler", "cluster")
@@ -60,10 +61,16 @@ socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
 UNIX_MODULES = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 NEEDS_LINUX = (
-    *(f"node/{name}/" for name in ("host", "peers", "network", "ledger", "containers", "driver", "features", "lab")),
-    *("node/base/processes.py", "node/base/affinity.py", "node/command_support/server/", "node/slurm/agent_client.py"),
+    *(f"node/{name}/" for name in ("host", "peers", "network", "ledger", "containers", "driver", "features")),
+    "fofoca_cli/lab/",
+    *(
+        "node/base/processes.py",
+        "node/base/affinity.py",
+        "fofoca_cli/support/server/",
+        "fofoca_cli/slurm/agent_client.py",
+    ),
 )
-PORTABLE = {"node/host/errors.py", "node/host/slurm_commands.py", "node/lab/layout.py"}
+PORTABLE = {"node/host/errors.py", "node/host/slurm_commands.py", "fofoca_cli/lab/layout.py"}
 ONLY_USERS = {
     "httpx": {
         "node/features/ingress/renewal_info.py",
@@ -120,6 +127,8 @@ def child_of(parent: str, module: str) -> str | None:
     if not path.startswith(f"{parent}/"):
         return None
     child = path.removeprefix(f"{parent}/").split("/")[0]
+    if f"{parent}/{child}" in COMMAND_PARTS:
+        return "."
     return child if child in ranks(parent) or (ROOT / parent / child / "__init__.py").exists() else "."
 
 
@@ -134,7 +143,7 @@ def test_directories_import_only_from_lower_layers(parent: str) -> None:
     violations = []
     for path in modules(parent):
         relative_path = path.relative_to(ROOT).as_posix()
-        if relative_path in OLD_PATHS or relative_path == f"{parent}/__init__.py":
+        if relative_path == f"{parent}/__init__.py":
             continue
         importer = child_of(parent, relative_path.removesuffix(".py"))
         assert importer == "." or importer in order, f"{relative_path}: add the directory {importer} to ORDER"
@@ -193,11 +202,11 @@ def test_cli_startup_imports_nothing_heavy() -> None:
         *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",
-        ROOT / "node" / "slurm" / "agent_client.py",
+        ROOT / "fofoca_cli" / "slurm" / "agent_client.py",
     ]
-    light += (ROOT / "node" / "command_support").glob("*.py")
-    light += (ROOT / "node" / "slurm" / "commands").glob("*.py")
-    light += [*sorted((ROOT / "node" / "cli").rglob("*.py")), ROOT / "node" / "lab" / "state.py"]
+    light += (ROOT / "fofoca_cli" / "support").glob("*.py")
+    light += (ROOT / "fofoca_cli" / "slurm" / "commands").glob("*.py")
+    light += [*sorted((ROOT / "fofoca_cli").rglob("*.py")), ROOT / "fofoca_cli" / "lab" / "state.py"]
     # Only the commands that run operations load these, and operations are msgspec structs.
     operating = {"operation.py", "operating.py", "deployment.py", "compose_project.py"}
     violations = []

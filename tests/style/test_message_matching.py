@@ -8,7 +8,7 @@ from pathlib import Path
 from tests.style.syntax import parsed
 
 ROOT = Path(__file__).parents[2]
-PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca")
+PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca_cli", "fofoca")
 MESSAGE = re.compile(
     r"(\b(why\w*|reason|cause|detail|refusal|warning|message|summary|error)|str\((error|problem|failure))( or )?\W*$"
 )
@@ -31,10 +31,10 @@ ALLOWED = {
     # This pattern masks numbers, and depends on no word.
     "scheduler/queries/failure_groups.py": {"_NUMBER"},
     # Slurm's reason codes.
-    "node/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
-    "node/slurm/limit_reasons.py": {"_IRREGULAR"},
-    "node/slurm/commands/sprio.py": {"JobHeld"},
-    "node/slurm/jobs.py": {"JobHeld"},
+    "fofoca_cli/slurm/commands/sacct.py": {"NOT_ELIGIBLE"},
+    "fofoca_cli/slurm/limit_reasons.py": {"_IRREGULAR"},
+    "fofoca_cli/slurm/commands/sprio.py": {"JobHeld"},
+    "fofoca_cli/slurm/jobs.py": {"JobHeld"},
 }
 
 

@@ -10,7 +10,7 @@ FOREIGN = re.compile(r"^(kernel|doc)/|^(analyze|app|main|manage|train|tool|who|p
 """Matches files of Linux and LXC, and example programs of users."""
 
 
-PACKAGES = ("cluster", "node", "scheduler", "sim")
+PACKAGES = ("cluster", "node", "fofoca_cli", "scheduler", "sim")
 PROSE = re.compile(r'"""(.*?)"""|#([^\n]*)', re.DOTALL)
 MODULE = re.compile(r"(?<![\w./:-])((?:cluster|node|scheduler|sim)(?:\.[a-z_]\w*)+)")
 

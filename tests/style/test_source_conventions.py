@@ -12,7 +12,9 @@ from tests.style.syntax import all_nodes, parsed
 
 ROOT = Path(__file__).parents[2]
 SOURCES = sorted(
-    path for package in ("scheduler", "cluster", "sim", "node", "fofoca") for path in (ROOT / package).rglob("*.py")
+    path
+    for package in ("scheduler", "cluster", "sim", "node", "fofoca_cli", "fofoca")
+    for path in (ROOT / package).rglob("*.py")
 )
 FUNCTION_LINES_MAX = 70
 FILE_LINES_MAX = 650
@@ -119,4 +121,15 @@ def test_only_declared_packages_are_at_top_level() -> None:
         pytest.skip("not a git checkout")
     tops = {name.split("/")[0] for name in tracked if name.endswith(".py")}
     tops -= {"_fofoca_main.py", "examples"}
-    assert tops <= {"scheduler", "cluster", "sim", "node", "fofoca", "tests", "benchmarks", "docs", "tools"}
+    assert tops <= {
+        "scheduler",
+        "cluster",
+        "sim",
+        "node",
+        "fofoca_cli",
+        "fofoca",
+        "tests",
+        "benchmarks",
+        "docs",
+        "tools",
+    }

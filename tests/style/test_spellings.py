@@ -6,10 +6,10 @@ from pathlib import Path
 import click
 import pytest
 
-from node.cli.program import program
+from fofoca_cli.program import program
 
 ROOT = Path(__file__).parents[2]
-DIRECTORIES = ("cluster", "docs", "examples", "fofoca", "node", "packaging", "scheduler", "sim")
+DIRECTORIES = ("cluster", "docs", "examples", "fofoca", "fofoca_cli", "node", "packaging", "scheduler", "sim")
 SUFFIXES = (".c", ".html", ".js", ".json", ".md", ".py", ".sh", ".toml", ".yaml", ".yml")
 COMMAND = re.compile(r"(?<![\w.-])fofoca((?: [a-z][a-z-]*(?![\w=/]))+)( [0-9A-Z${])?")
 ABOUT_OTHER_SPELLINGS = re.compile(r"(?m)^Also: .*|`[^`\n]*` is short for")

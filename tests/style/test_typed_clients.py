@@ -12,13 +12,13 @@ ROOT = Path(__file__).parents[2]
 CLIENTS = (
     "fofoca",
     "node/base/client",
-    "node/cli",
-    "node/command_support",
-    "node/lab",
+    "fofoca_cli",
+    "fofoca_cli/support",
+    "fofoca_cli/lab",
     "node/operations",
-    "node/slurm",
+    "fofoca_cli/slurm",
 )
-NOT_CHECKED = ("fofoca/routes.py", "node/cli/compose/", "node/slurm/site_import/slurm_conf.py")
+NOT_CHECKED = ("fofoca/routes.py", "fofoca_cli/compose/", "fofoca_cli/slurm/site_import/slurm_conf.py")
 """The generated requests, and the readers of Compose's and Slurm's files."""
 UNTYPED = re.compile(r"\bAny\b|\[str, object\]")
 NOT_RESPONSES = {"body", "fields", "filters", "given", "options", "opts"}
@@ -32,19 +32,19 @@ EXCEPTIONS = {
     ("fofoca/sync.py", "jobs"): "the bodies of jobs",
     ("fofoca/sync_differences.py", "bodies"): "the bodies of jobs",
     ("fofoca/workflows.py", "document"): "a workflow file",
-    ("node/cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
-    ("node/cli/commands/queue.py", "row"): "sums with a column for each custom resource",
-    ("node/cli/commands/settings.py", "value"): "any field of a setting",
-    ("node/cli/explanation.py", "reason"): "a reason, whose fields depend on its kind",
-    ("node/cli/job_body.py", "life"): "a part of a job's body",
-    ("node/cli/lxc_import/importer.py", "typed"): "a command's options",
-    ("node/cli/sim/nodes.py", "runs"): "results of the simulator",
-    ("node/cli/sim/plan.py", "files"): "a command's options",
-    ("node/lab/state.py", "raw"): "the lab's state file",
-    ("node/slurm/associations.py", "settings"): "settings of all kinds, also from Slurm's files",
-    ("node/slurm/options/components.py", "all_sizes"): "parts of a job's body",
-    ("node/slurm/site_import/preemption_import.py", "partitions"): "settings from Slurm's files",
-    ("node/slurm/options/request.py", "queueing"): "a part of a job's body",
+    ("fofoca_cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
+    ("fofoca_cli/commands/queue.py", "row"): "sums with a column for each custom resource",
+    ("fofoca_cli/commands/settings.py", "value"): "any field of a setting",
+    ("fofoca_cli/explanation.py", "reason"): "a reason, whose fields depend on its kind",
+    ("fofoca_cli/job_body.py", "life"): "a part of a job's body",
+    ("fofoca_cli/lxc_import/importer.py", "typed"): "a command's options",
+    ("fofoca_cli/sim/nodes.py", "runs"): "results of the simulator",
+    ("fofoca_cli/sim/plan.py", "files"): "a command's options",
+    ("fofoca_cli/lab/state.py", "raw"): "the lab's state file",
+    ("fofoca_cli/slurm/associations.py", "settings"): "settings of all kinds, also from Slurm's files",
+    ("fofoca_cli/slurm/options/components.py", "all_sizes"): "parts of a job's body",
+    ("fofoca_cli/slurm/site_import/preemption_import.py", "partitions"): "settings from Slurm's files",
+    ("fofoca_cli/slurm/options/request.py", "queueing"): "a part of a job's body",
 }
 """The other untyped dictionaries that a file may read, and what they contain."""
 

@@ -40,7 +40,7 @@ assert not active.is_current
 
 def nodes_of_modules_with(word):
     """Yield the path and each syntax node of the product's modules that contain a word."""
-    for package in ("cluster", "fofoca", "node", "scheduler"):
+    for package in ("cluster", "fofoca", "fofoca_cli", "node", "scheduler"):
         for path in (ROOT / package).rglob("*.py"):
             source = path.read_text()
             if word in source:

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-ROOTS = {"scheduler", "cluster", "sim", "node", "fofoca"}
+ROOTS = {"scheduler", "cluster", "sim", "node", "fofoca_cli", "fofoca"}
 DATA_SUFFIXES = {".c", ".h", ".html", ".js", ".css", ".svg"}
 
 

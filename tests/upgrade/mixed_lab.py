@@ -11,9 +11,9 @@ from typing import Any
 import pytest
 
 from fofoca.transport.agents import Agents, parse_address
+from fofoca_cli.lab import state, status
+from fofoca_cli.lab.state import Lab, LabNode
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.lab import state, status
-from node.lab.state import Lab, LabNode
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.upgrade import released
 

@@ -15,10 +15,10 @@ from importlib.util import find_spec
 from tempfile import TemporaryFile
 from typing import IO
 
-from node import cli
-from node.cli.command_tree import walk
-from node.cli.program import program
-from node.slurm.commands import program as slurm
+import fofoca_cli
+from fofoca_cli.command_tree import walk
+from fofoca_cli.program import program
+from fofoca_cli.slurm.commands import program as slurm
 
 
 def execute(line: str, stdout: IO[str], stderr: IO[str]) -> None:
@@ -29,7 +29,7 @@ def execute(line: str, stdout: IO[str], stderr: IO[str]) -> None:
         sys.argv[:] = words
         slurm.main()
     sys.argv[:] = ["fofoca", *words]
-    cli.main()
+    fofoca_cli.main()
 
 
 def run(line: str) -> tuple[int | None, str, str]:
@@ -46,8 +46,8 @@ if __name__ == "__main__":
     names = [*dict(walk(program)), *slurm.COMMANDS]
     for module in (
         "node.features.backup.restore" if find_spec("node.features") else "node.backup.restore",
-        "node.lab.control",
-        *(f"node.slurm.commands.{name}" for name in slurm.COMMANDS),
+        "fofoca_cli.lab.control",
+        *(f"fofoca_cli.slurm.commands.{name}" for name in slurm.COMMANDS),
     ):
         import_module(module)
     gc.freeze()

@@ -46,7 +46,7 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
             yield f"{path} {name}", facts
         position += argument
     if isinstance(command, click.Group):
-        hidden: Any = import_first("node.cli.command_tree", "node.cli.program")
+        hidden: Any = import_first("fofoca_cli.command_tree", "fofoca_cli.program")
         for name in hidden.spellings(command) if hasattr(hidden, "spellings") else command.list_commands(context):
             inner = command.get_command(context, name)
             assert inner is not None
@@ -171,6 +171,6 @@ def library() -> Rows:
 
 if __name__ == "__main__":
     gc.disable()  # The process is short, and its imports create little garbage.
-    program = import_module("node.cli.program").program
+    program = import_module("fofoca_cli.program").program
     everything = chain(commands(program), requests(), documents(), file_formats(), settings(), library())
     sys.stdout.write(json.dumps(dict(everything)))

@@ -12,14 +12,14 @@ from node.host import public_programs
 from tests.upgrade import released
 
 ENVIRONMENT = {**os.environ, **released.environment(released.REPOSITORY)}
-CONSOLE_SCRIPT = "import sys; from node.cli import main; sys.exit(main())"
-"""The `fofoca` script that pip generated from the released entry point, `node.cli:main`."""
+CONSOLE_SCRIPT = "import sys; from fofoca_cli import main; sys.exit(main())"
+"""The `fofoca` script that pip generated from the released entry point, `fofoca_cli:main`."""
 INSTALL = """
 import sys
 from importlib import import_module
-from node.cli import main
+from fofoca_cli import main
 # Have the wrapper import the installation in place, as it does wherever all accounts can read that.
-programs = import_module("node.cli.commands.slurm").public_programs
+programs = import_module("fofoca_cli.commands.slurm").public_programs
 programs.is_public = lambda path: True
 programs._hidden_in_jobs = lambda path: False
 main()
@@ -38,7 +38,9 @@ def run(*command: object, environment: dict[str, str] = ENVIRONMENT) -> subproce
     return subprocess.run(words, env=environment, capture_output=True, text=True, timeout=120, check=False)
 
 
-@pytest.mark.parametrize("start", [("-c", CONSOLE_SCRIPT), ("-m", "node.cli")], ids=["node.cli:main", "-m node.cli"])
+@pytest.mark.parametrize(
+    "start", [("-c", CONSOLE_SCRIPT), ("-m", "fofoca_cli")], ids=["fofoca_cli:main", "-m fofoca_cli"]
+)
 def test_released_ways_to_start_the_command_line_work(start: tuple[str, str]) -> None:
     done = run(sys.executable, *start, "submit", "--help")
     assert done.returncode == 0, done.stderr

@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-from node.slurm.brief_lists import BRIEF_FIELDS
+from fofoca_cli.slurm.brief_lists import BRIEF_FIELDS
 from scheduler.model.released_names import RELEASED_NAMES
 from tests.upgrade import record_names, released
 

@@ -28,9 +28,9 @@ print("waiting", flush=True)
 for name in sys.stdin.read().split():
     pkgutil.resolve_name(name if ":" in name else f"{name}:")
 """
-SLURM = "node.slurm.commands.program"
+SLURM = "fofoca_cli.slurm.commands.program"
 LATE_MODULES = (
-    "node.slurm.commands.terminal node.slurm.options.request node.command_support.waiting fofoca.transport.trust "
+    "fofoca_cli.slurm.commands.terminal fofoca_cli.slurm.options.request fofoca_cli.support.waiting fofoca.transport.trust "
     "scheduler.model.spec.script:expand_file_pattern"
 )
 """The modules, or MODULE:NAME, that commands import after their wait."""
@@ -51,10 +51,10 @@ def run_step(prefix: Path, step: str) -> None:
     subprocess.run(["sh", "-c", script + step], check=True)
 
 
-@pytest.mark.parametrize("entry_point", [SLURM, "node.cli"])
+@pytest.mark.parametrize("entry_point", [SLURM, "fofoca_cli"])
 def test_command_keeps_its_modules_through_upgrades_until_it_exits(tmp_path: Path, entry_point: str) -> None:
     library = tmp_path / "lib/python3.13/site-packages"
-    for package in ("fofoca", "node", "scheduler"):
+    for package in ("fofoca", "fofoca_cli", "node", "scheduler"):
         shutil.copytree(released.REPOSITORY / package, library / package)
     (library / "dependency.py").touch()
     run_step(tmp_path, "track_running_commands")
@@ -74,7 +74,10 @@ def test_command_keeps_its_modules_through_upgrades_until_it_exits(tmp_path: Pat
 @pytest.mark.parametrize("released_code", [released.COMMITS[6]], indirect=True, ids=["0.7"])
 @pytest.mark.parametrize(
     "modules",
-    [(SLURM, "node.slurm.commands.srun", "node.slurm.commands.allocation"), ("node.cli", "node.cli.commands.run")],
+    [
+        (SLURM, "fofoca_cli.slurm.commands.srun", "fofoca_cli.slurm.commands.allocation"),
+        ("fofoca_cli", "fofoca_cli.commands.run"),
+    ],
     ids=["srun", "run"],
 )
 def test_command_that_cannot_retain_its_modules_imports_the_current_ones(
@@ -86,6 +89,8 @@ def test_command_that_cannot_retain_its_modules_imports_the_current_ones(
         library.unlink()
         library.symlink_to(released.REPOSITORY)
         # Only srun and salloc import the module for terminals.
-        late_modules = LATE_MODULES if SLURM in modules else LATE_MODULES.removeprefix("node.slurm.commands.terminal")
+        late_modules = (
+            LATE_MODULES if SLURM in modules else LATE_MODULES.removeprefix("fofoca_cli.slurm.commands.terminal")
+        )
         command.communicate(late_modules)
     assert command.returncode == 0

@@ -127,7 +127,7 @@ def _add_command(tree: Tree) -> None:
         f"#!/{launcher} /{PREFIX}/bin/python3",
         "import sys",
         f'sys.path.append("/{tree.library.relative_to(tree.root)}")',
-        "from node.cli import main",
+        "from fofoca_cli import main",
         "main()",
     )
     write(tree.root / "usr/bin/fofoca", "\n".join(lines) + "\n", 0o755)
@@ -146,7 +146,7 @@ def _add_host_files(tree: Tree) -> None:
 
 def _add_documentation(tree: Tree) -> None:
     python = (tree.root / PREFIX / "bin/python3", "-I")
-    manual_page = run(*python, "-m", "node.cli.manual_page")
+    manual_page = run(*python, "-m", "fofoca_cli.manual_page")
     write(tree.root / "usr/share/man/man1/fofoca.1.gz", gzip.compress(manual_page.encode(), mtime=0))
     completion = run(*python, tree.root / "usr/bin/fofoca", "completion", "bash")
     write(tree.root / "usr/share/bash-completion/completions/fofoca", completion)

@@ -11,8 +11,8 @@ from typing import Any
 
 from benchmarks.sim.sites.generator import Recipe, generate
 from benchmarks.sim.sites.site import Site
-from node.cli.sim.plan import plan
-from node.cli.sim.scenario_files import read_inputs
+from fofoca_cli.sim.plan import plan
+from fofoca_cli.sim.scenario_files import read_inputs
 from sim.purchase.estimate import Estimate
 from sim.purchase.offers import parse_offer
 from sim.purchase.planner import estimate_need
@@ -46,7 +46,7 @@ class Case:
     def run_command(self, weeks: int) -> dict[str, Any]:
         """Return the output of `fofoca sim plan --json` with default settings. It is never cached."""
         arguments = self.site.write_files(self._directory, weeks)
-        command = [sys.executable, "-m", "node.cli", "sim", "plan", "--json", *arguments]
+        command = [sys.executable, "-m", "fofoca_cli", "sim", "plan", "--json", *arguments]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if not done.stdout:
             sys.exit(f"The plan for {self._directory} failed:\n{done.stderr}")

@@ -3,6 +3,6 @@
 import os
 import sys
 
-if sys.orig_argv[2:4] == ["node.cli", "agent"]:
+if sys.orig_argv[2:4] == ["fofoca_cli", "agent"]:
     os.write(2, b"this agent is broken on purpose\n")
     os._exit(3)

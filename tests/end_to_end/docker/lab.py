@@ -5,8 +5,8 @@ from contextlib import suppress
 from pathlib import Path
 
 from fofoca.transport.agents import AgentAddress, Agents
+from fofoca_cli.lab.state import Lab
 from node.base.errors import ApiProblem
-from node.lab.state import Lab
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.end_to_end.docker.images import archives
 

@@ -31,8 +31,8 @@ import tempfile
 import time
 from pathlib import Path
 
+from fofoca_cli.lab import status
 from node.base.notation.quantities import parse_duration
-from node.lab import status
 from tests.end_to_end.command_line import CommandLine, lab_leftovers
 from tests.end_to_end.endurance.audit import Audit
 from tests.end_to_end.endurance.faults import Faults

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
 
-from node.lab import status
+from fofoca_cli.lab import status
 from scheduler.model.job import OnLost, State
 from sim.checks.guarantees import Attempt, attempt_errors, job_id_errors, result_errors
 from tests.end_to_end.census import Node, diff_resources

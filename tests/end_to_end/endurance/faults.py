@@ -17,8 +17,8 @@ from contextlib import suppress
 from itertools import count
 from pathlib import Path
 
-from node.lab import status
-from node.lab.state import LabNode
+from fofoca_cli.lab import status
+from fofoca_cli.lab.state import LabNode
 from tests.end_to_end.command_line import eventually
 from tests.end_to_end.endurance.firewall import Firewall
 from tests.end_to_end.endurance.load import Load

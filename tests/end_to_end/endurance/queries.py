@@ -14,7 +14,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from node.lab import status
+from fofoca_cli.lab import status
 from tests.end_to_end.command_line import CommandResult, stop
 from tests.end_to_end.endurance.faults import trace
 from tests.end_to_end.endurance.load import Load, Submission

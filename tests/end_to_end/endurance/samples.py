@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from statistics import median
 
-from node.lab import state, status
+from fofoca_cli.lab import state, status
 from tests.end_to_end.command_line import files_below
 from tests.end_to_end.endurance.load import Load
 from tests.upgrade.mixed_lab import MixedLab

@@ -19,12 +19,12 @@ import sys
 import time
 from functools import partial
 
-from node import cli
-from node.cli import commands
+import fofoca_cli
+from fofoca_cli import commands
+from fofoca_cli.lab.fork_server import exit_with
 from node.host import pidfds
-from node.lab.fork_server import exit_with
 
-PRELOADED = ("node.cli.program", "node.lab.control", "node.lab.administrator", "node.security.tokens")
+PRELOADED = ("fofoca_cli.program", "fofoca_cli.lab.control", "fofoca_cli.lab.administrator", "node.security.tokens")
 
 
 def run_command(request, streams):
@@ -37,7 +37,7 @@ def run_command(request, streams):
     os.environb.update(variables)
     time.tzset()
     sys.argv[:] = arguments
-    cli.main()
+    fofoca_cli.main()
 
 
 def serve_client(descriptors):

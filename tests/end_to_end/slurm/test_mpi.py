@@ -9,7 +9,7 @@ import pytest
 
 from tests.end_to_end.slurm.accounts import User
 from tests.end_to_end.slurm.batch_jobs import run_batch_job
-from tests.node.slurm.launcher import MPI_SOURCE
+from tests.fofoca_cli.slurm.launcher import MPI_SOURCE
 from tests.waiting import eventually
 
 pytestmark = [

@@ -1,5 +1,5 @@
 """Scripts and commands produce the same output as on a real Slurm, whose results are recorded in
-tests/node/slurm/reference.
+tests/fofoca_cli/slurm/reference.
 """
 
 import re
@@ -10,7 +10,7 @@ import pytest
 
 from tests.end_to_end.command_line import FOFOCA
 from tests.end_to_end.slurm.accounts import User
-from tests.node.slurm.conformance import ANSWERS, CLIENT_RESULTS, CLIENTS, SOURCES, run_cases, run_client
+from tests.fofoca_cli.slurm.conformance import ANSWERS, CLIENT_RESULTS, CLIENTS, SOURCES, run_cases, run_client
 from tests.references import read_reference, rows_of
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
@@ -69,7 +69,7 @@ def as_ana(ana: User) -> Iterator[list[str]]:
 
 
 @pytest.mark.skipif(
-    not SOURCES, reason="FOFOCA_TEST_SOURCES names no folder with the clients (tests/node/slurm/conformance.py)"
+    not SOURCES, reason="FOFOCA_TEST_SOURCES names no folder with the clients (tests/fofoca_cli/slurm/conformance.py)"
 )
 @pytest.mark.parametrize("name", CLIENTS)
 def test_client_gets_same_results_from_lab_as_from_slurm(ana: User, as_ana: list[str], name: str) -> None:

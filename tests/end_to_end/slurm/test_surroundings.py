@@ -3,7 +3,7 @@
 import pytest
 
 from tests.end_to_end.slurm.accounts import User
-from tests.node.slurm.conformance import SURROUNDINGS_OUTPUT, SURROUNDINGS_SCRIPT
+from tests.fofoca_cli.slurm.conformance import SURROUNDINGS_OUTPUT, SURROUNDINGS_SCRIPT
 
 pytestmark = [pytest.mark.slow, pytest.mark.root, pytest.mark.lxc]
 

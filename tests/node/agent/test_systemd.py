@@ -9,8 +9,8 @@ import click
 import pytest
 import trio
 
+from fofoca_cli import manual
 from node.agent.systemd import ServiceManager
-from node.cli import manual
 from node.peers.joining import host_setup
 
 UNITS = [Path(host_setup.__file__).with_name(name) for name in host_setup.UNITS]

@@ -17,10 +17,10 @@ from node.api.client_code.typed_dicts import TypedDicts
 ROOT = Path(__file__).parents[3]
 READERS = (
     "fofoca/operations.py",
-    "node/cli/commands/run.py",
-    "node/command_support/task_pages.py",
+    "fofoca_cli/commands/run.py",
+    "fofoca_cli/support/task_pages.py",
     "node/operations/job_outcome.py",
-    "node/slurm/commands/sbatch.py",
+    "fofoca_cli/slurm/commands/sbatch.py",
 )
 """A module of each client that reads the `tasks` of a job."""
 OPTIONAL_READS = """from fofoca.documents import JobDocument
@@ -93,7 +93,7 @@ def test_renamed_job_field_fails_mypy_in_every_client(tmp_path, monkeypatch):
         "fofoca/documents.pyi",
         stub,
     ]
-    packages = ("fofoca", "node/command_support")
+    packages = ("fofoca", "fofoca_cli/support")
     modules = [reader for reader in READERS if not reader.startswith(packages)]
     command = [sys.executable, "-m", "mypy", *options, *packages, *modules, sample]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout

@@ -26,10 +26,10 @@ from fofoca.errors import NoAgent, PermissionDenied
 from fofoca.transport import authority, idle_connections, verification
 from fofoca.transport.agents import Agents, is_local, parse_address
 from fofoca.transport.async_agents import AsyncAgents
+from fofoca_cli.support import connect as command_connect
 from node.api.framework import cluster_certificates, encryption, server
 from node.api.framework.cluster_certificates import ClusterCertificates
 from node.api.framework.encryption import Encryption
-from node.command_support import connect as command_connect
 from node.security.api_certificates import agent_certificate, authority_certificate
 from node.security.authorities import derive_authority, name_of
 from node.security.tokens import Tokens

@@ -10,6 +10,9 @@ from fofoca.api import Request
 from fofoca.failover import Failover
 from fofoca.steps import Send
 from fofoca.transport.agents import Agents, ApiResponse, parse_address, problem_of
+from fofoca_cli import error_handling
+from fofoca_cli.slurm.commands import program
+from fofoca_cli.slurm.options.submission_messages import rejection_for
 from node.api.framework import problems
 from node.base.errors import (
     Busy,
@@ -20,12 +23,9 @@ from node.base.errors import (
     PeerUnreachable,
     is_outcome_unknown,
 )
-from node.cli import error_handling
 from node.features.gateway.sites.calls import error_from_response, error_response
 from node.images.errors import ImageError
 from node.peers import rpc
-from node.slurm.commands import program
-from node.slurm.options.submission_messages import rejection_for
 from scheduler.model.errors import JobBusy, OwnerOverloaded
 from tests.node.peers.raw import raw
 

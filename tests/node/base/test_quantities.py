@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from fofoca_cli.output import cores
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
-from node.cli.output import cores
 from scheduler.model.formatting import abbreviate_list, format_duration, format_size
 
 

@@ -5,12 +5,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+from fofoca_cli.lab.state import start_ticks
 from node.containers.runtime.process import _stat
 from node.host.agent_limits import read_agent_limits
 from node.host.cgroups.layouts import detect
 from node.host.mounts.mount_calls import list_mount_points
 from node.host.process_tree import find_init_process
-from node.lab.state import start_ticks
 
 PR_SET_NAME = 15
 TRUNCATED_NAME = "a数据处理程序".encode()[:15]

@@ -4,8 +4,8 @@ import resource
 
 import pytest
 
+from fofoca_cli.slurm.options import ulimits
 from node.containers.runtime.limits import hard_maximum
-from node.slurm.options import ulimits
 from scheduler.model.spec.limits import UNLIMITED
 
 

@@ -115,7 +115,9 @@ def request_of(directory, compose_file):
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             connection = {"FOFOCA_API": f"http://127.0.0.1:{server.server_port}", "FOFOCA_TOKEN": "unchecked"}
-            result = run(directory, "-m", "node.cli", "service", "deploy", "web", "-f", str(compose_file), **connection)
+            result = run(
+                directory, "-m", "fofoca_cli", "service", "deploy", "web", "-f", str(compose_file), **connection
+            )
         finally:
             server.shutdown()
     assert bodies, result.stderr.decode()

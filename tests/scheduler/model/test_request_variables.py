@@ -9,11 +9,11 @@ import msgspec
 import pytest
 
 import scheduler
+from fofoca_cli.slurm.options.request import Submission, job_body
+from fofoca_cli.slurm.options.sbatch_options import SBATCH
+from fofoca_cli.slurm.site_settings import Site
 from node.api.schema.job_schema import read_submission
 from node.base.errors import ApiProblem
-from node.slurm.options.request import Submission, job_body
-from node.slurm.options.sbatch_options import SBATCH
-from node.slurm.site_settings import Site
 from scheduler.core.records import ENVIRONMENTS, JOBS, encode_job_row, read_jobs
 from scheduler.model.allocated import whole_node
 from scheduler.model.cluster_version import ActiveVersion
@@ -21,7 +21,7 @@ from scheduler.model.encoding import Encoder
 from scheduler.model.environment import Base, base_of
 from scheduler.model.job import JobRecord, JobSpec
 from scheduler.model.request_variables import SUBMIT_DIR, request_variables
-from tests.node.slurm.submissions import submitted
+from tests.fofoca_cli.slurm.submissions import submitted
 
 REQUESTS = [
     "", "--mem=1G", "--mem=10M", "--mem=0", "--exclusive", "--exclusive --mem=0", "--exclusive --mem=1G",

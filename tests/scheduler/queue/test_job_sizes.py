@@ -8,10 +8,10 @@ import pytest
 from msgspec import to_builtins
 from msgspec.structs import replace
 
+from fofoca_cli.slurm.job_listing import lines
+from fofoca_cli.slurm.jobs import JobRow
+from fofoca_cli.slurm.output.job_columns import allocated
 from node.api.schema import render
-from node.slurm.job_listing import lines
-from node.slurm.jobs import JobRow
-from node.slurm.output.job_columns import allocated
 from scheduler.core.effects import Effects
 from scheduler.home.history import ended_tasks
 from scheduler.model.errors import InvalidSpec, JobBusy, OperationNotAllowed

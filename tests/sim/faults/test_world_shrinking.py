@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.worlds import world
+from fofoca_cli.sim.worlds import world
 from scheduler.executor import admission
 from scheduler.home import intake
 from sim.faults.drawn_plan import draw_plan

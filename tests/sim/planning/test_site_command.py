@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.run import run
-from node.cli.sim.site import site
+from fofoca_cli.sim.run import run
+from fofoca_cli.sim.site import site
 
 CONF = """\
 ClusterName=hopper

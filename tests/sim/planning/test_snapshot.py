@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from node.cli.sim.snapshot import snapshot
+from fofoca_cli.sim.snapshot import snapshot
 from sim.errors import BadValue
 from sim.planning.cluster import format_snapshot, read_cluster
 

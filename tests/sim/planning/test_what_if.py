@@ -7,9 +7,9 @@ from pathlib import Path
 import pytest
 from click.testing import CliRunner, Result
 
+from fofoca_cli.commands.sim import sim as command_of_sim
+from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import NodeError
-from node.cli.commands.sim import sim as command_of_sim
-from node.command_support.exit_codes import CommandError
 from scheduler.model.events import SetAccepting
 from scheduler.model.job import ArrayRange, JobKind, JobSpec, OnLost
 from scheduler.model.job_id import NODE_NUMBER_MAX

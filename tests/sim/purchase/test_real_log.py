@@ -5,7 +5,7 @@ import gzip
 import pytest
 
 import sim
-from node.cli.sim.scenario_files import read_scenario
+from fofoca_cli.sim.scenario_files import read_scenario
 from tests.sim import published_logs
 
 JOBS = 350

@@ -14,18 +14,18 @@ from importlib import import_module
 from typing import Any, TextIO
 from unittest.mock import patch
 
+import fofoca_cli
 from fofoca.failover import RETRY_S
 from fofoca.submitter import jobs_of, with_jobs
-from node import cli
-from node.command_support.risk_prompt import TERMINAL
-from node.slurm.commands import program as slurm
+from fofoca_cli.slurm.commands import program as slurm
+from fofoca_cli.support.risk_prompt import TERMINAL
 from tests.end_to_end.command_line import CommandResult
 from tests.simulation.cluster import IMAGE, Cluster
 from tests.simulation.commands.guest_loop import GuestLoop
 from tests.simulation.commands.transport import BlockingSocket, socket_option
 from tests.simulation.edges.process import CURRENT
 
-COMMAND_PACKAGES = ("node.cli", "node.slurm", "node.command_support")
+COMMAND_PACKAGES = ("fofoca_cli", "fofoca_cli.slurm", "fofoca_cli.support")
 REAL_FOR_CLIENTS = {"select.poll": select.poll, "os.fsync": os.fsync, "tempfile.gettempdir": tempfile.gettempdir}
 
 
@@ -52,10 +52,10 @@ def client_substitutes(loop: GuestLoop, cluster: Cluster) -> dict[str, object]:
         "tests.simulation.edges.sockets.TrioSocket.getsockopt": socket_option,
         "time.sleep": sleep,
         "fofoca.failover.Failover.__init__.__defaults__": (RETRY_S, time.monotonic),
-        "node.slurm.agent_client.sleep": sleep,
-        "node.slurm.agent_client.monotonic": time.monotonic,
-        "node.slurm.agent_client.time": time.time,
-        "node.cli.job_body.with_submitter": _with_default_image,
+        "fofoca_cli.slurm.agent_client.sleep": sleep,
+        "fofoca_cli.slurm.agent_client.monotonic": time.monotonic,
+        "fofoca_cli.slurm.agent_client.time": time.time,
+        "fofoca_cli.job_body.with_submitter": _with_default_image,
         "node.base.notation.output_paths.PRIVATE_DIRECTORIES": (),  # The accounts' homes are temporary directories.
         **_only_for_clients(REAL_FOR_CLIENTS),
     }
@@ -104,7 +104,7 @@ def run_command(
         stderr.isatty = lambda: on_terminal
         _reset_global_state()
         try:
-            code = cli.main() if argv[0] == "fofoca" else slurm.run(argv[0], list(argv[1:]))
+            code = fofoca_cli.main() if argv[0] == "fofoca" else slurm.run(argv[0], list(argv[1:]))
         except SystemExit as exit_:
             code = exit_.code
         finally:

@@ -56,7 +56,10 @@ class Shell(CommandLine):
     def run(self, line: str, *, stdin: str = "", timeout_s: float = COMMAND_TIMEOUT_S) -> CommandResult:
         """Run one `fofoca` or Slurm command. The line can contain quotes, but no other shell syntax."""
         key_file = Path(self._host().config.cluster.key_file)
-        with self.loop.time_limit(timeout_s, line), replaced({"node.cli.commands.access._key_file": lambda: key_file}):
+        with (
+            self.loop.time_limit(timeout_s, line),
+            replaced({"fofoca_cli.commands.access._key_file": lambda: key_file}),
+        ):
             account = self.account or self.accounts.root
             return run_command(shlex.split(line), account, self.full_environment(), stdin, on_terminal=self.is_terminal)
 

@@ -79,7 +79,7 @@ def test_sacct_reports_the_steps_of_every_element_and_warns_about_lost_ones(shel
 
 @with_shell
 def test_queue_is_read_beyond_its_first_page(shell, monkeypatch):
-    monkeypatch.setattr("node.slurm.agent_client.QUEUED_PER_PAGE", 3)
+    monkeypatch.setattr("fofoca_cli.slurm.agent_client.QUEUED_PER_PAGE", 3)
     shell.start_cluster([HostSpec()] * 2)
     jobs = submit(shell, *[{**SMALL, "cpu_milli": 3000}] * 10)
     shell.advance(5)
@@ -93,7 +93,7 @@ def test_queue_is_read_beyond_its_first_page(shell, monkeypatch):
 
 @with_shell
 def test_transactions_are_read_beyond_their_first_page(shell, monkeypatch):
-    monkeypatch.setattr("node.slurm.agent_client.EVENTS_PER_PAGE", 2)
+    monkeypatch.setattr("fofoca_cli.slurm.agent_client.EVENTS_PER_PAGE", 2)
     shell.start_cluster([HostSpec()])
     names = [f"partition/p{number}" for number in range(5)]
     for name in names:
@@ -104,7 +104,7 @@ def test_transactions_are_read_beyond_their_first_page(shell, monkeypatch):
 
 @with_shell
 def test_job_is_found_by_name_behind_a_page_of_services(shell, monkeypatch):
-    monkeypatch.setattr("node.cli.job_names.JOBS_PER_PAGE", 2)
+    monkeypatch.setattr("fofoca_cli.job_names.JOBS_PER_PAGE", 2)
     shell.start_cluster([HostSpec()])
     job, *_ = submit(shell, HELD, *[{**SMALL, "kind": "service"}] * 3)
     assert shell.login("ana").ok("job", "show", "last", "--json").json["id"] == job
@@ -130,7 +130,7 @@ def test_requested_nodes_exclude_those_of_the_partition(shell):
 
 @with_shell
 def test_summary_shows_running_tasks_behind_the_first_page(shell, monkeypatch):
-    monkeypatch.setattr("node.cli.commands.jobs.table_width", lambda wide: 120)
+    monkeypatch.setattr("fofoca_cli.commands.jobs.table_width", lambda wide: 120)
     shell.start_cluster([HostSpec()])
     (job,) = submit(shell, {**HELD, "array": "0-1500"})
     request(shell, "POST", f"jobs/{job}.1234/release")

@@ -2,7 +2,7 @@
 
 import click
 
-from node.cli.commands.files import rerun
+from fofoca_cli.commands.files import rerun
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, request, submit
 from tests.simulation.commands.shell import with_shell
@@ -114,8 +114,8 @@ def test_backlog_does_not_hide_finished_jobs_from_the_completion_of_rerun(shell,
     shell.start_cluster([HostSpec()])
     failed, _ = submit(shell, FAILING, HELD)
     shell.advance(5)
-    monkeypatch.setattr("node.command_support.connect.agents", shell.api)
-    monkeypatch.setattr("node.cli.names.SHOWN_MAX", 1)
+    monkeypatch.setattr("fofoca_cli.support.connect.agents", shell.api)
+    monkeypatch.setattr("fofoca_cli.names.SHOWN_MAX", 1)
     completions = rerun.params[0].shell_complete(click.Context(rerun), "")
     assert [completion.value for completion in completions] == [str(failed)]
 

@@ -3,7 +3,7 @@
 import pytest
 
 from fofoca.errors import ApiProblem
-from node.command_support.expected_starts import describe_expected_start
+from fofoca_cli.support.expected_starts import describe_expected_start
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually

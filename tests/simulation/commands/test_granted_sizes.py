@@ -9,8 +9,8 @@ from typing import NamedTuple
 
 import pytest
 
+from fofoca_cli.slurm.syntax import parse_memory
 from node.containers.runtime.protocol import Exit
-from node.slurm.syntax import parse_memory
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 

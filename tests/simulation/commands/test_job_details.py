@@ -62,7 +62,7 @@ def test_service_of_a_frozen_agent_is_unconfirmed(shell, monkeypatch):
     assert "unconfirmed" not in shell.api().get_service("web").json()
     shell.cluster.hosts["n3"].freeze()
     eventually("n3 has failed", lambda: " down " in shell.output("fofoca service ls"))
-    monkeypatch.setattr("node.cli.output.terminal_columns", lambda *_: 200)
+    monkeypatch.setattr("fofoca_cli.output.terminal_columns", lambda *_: 200)
     assert " unconfirmed " in shell.output("fofoca service ls")
 
 

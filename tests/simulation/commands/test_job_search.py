@@ -4,7 +4,7 @@ import random
 
 import pytest
 
-from node.cli import names
+from fofoca_cli import names
 from node.history import facets
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, request, submit
@@ -111,12 +111,12 @@ def test_commands_use_the_search(shell, monkeypatch):
     assert "--since" in shell.run("fofoca job ls --since soon").err
     dry_run = shell.output(f"fofoca submit --test-only --image {IMAGE} --partition short --cpu 3 -- true")
     assert "2 jobs are ahead" in dry_run
-    monkeypatch.setattr("node.cli.commands.queue.SHOWN_IN_TOP", 2)
+    monkeypatch.setattr("fofoca_cli.commands.queue.SHOWN_IN_TOP", 2)
     assert shell.output("fofoca top").endswith("... and 5 older jobs")
-    monkeypatch.setattr("node.cli.output.terminal_columns", lambda: 100)
+    monkeypatch.setattr("fofoca_cli.output.terminal_columns", lambda: 100)
     assert "2 of 2" in shell.output("fofoca job ls --partition short")
     assert shell.output("fofoca job queue").count("waiting for resources") == 2
-    monkeypatch.setattr("node.command_support.connect.agents", shell.api)
+    monkeypatch.setattr("fofoca_cli.support.connect.agents", shell.api)
     monkeypatch.setattr(names, "SHOWN_MAX", 1)
     assert [completion.value for completion in names.jobs(str(of_ben[0]))] == [str(of_ben[0])]
     assert [name for name, _ in names.partitions()] == ["long", "short"]

@@ -1,9 +1,9 @@
 """Shared rows, selected fields and long lists give every reader the same results as a plain list."""
 
+from fofoca_cli.slurm import brief_lists
+from fofoca_cli.slurm.output.accounting import COLUMNS
+from fofoca_cli.slurm.output.job_columns import BY_LETTER, BY_NAME
 from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS, IMPLIED_FIELDS
-from node.slurm import brief_lists
-from node.slurm.output.accounting import COLUMNS
-from node.slurm.output.job_columns import BY_LETTER, BY_NAME
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, record_failed_step, record_requests, request, submit
 from tests.simulation.commands.shell import with_shell
@@ -42,7 +42,7 @@ def test_brief_lists_have_all_fields_that_their_columns_read(shell, monkeypatch)
     def brief(columns):
         return [name for name, column in columns.items() if column.header in brief_lists.BRIEF_COLUMNS]
 
-    monkeypatch.setattr("node.slurm.agent_client.AgentClient._with_all_tasks", watch)
+    monkeypatch.setattr("fofoca_cli.slurm.agent_client.AgentClient._with_all_tasks", watch)
     requests = record_requests(monkeypatch)
     remote = shell.at("n2")
     for option in (f"-o %{',%'.join(brief(BY_LETTER))}", f"-O {','.join(brief(BY_NAME))}"):

@@ -83,7 +83,7 @@ def test_project_of_an_earlier_release_is_isolated_by_its_next_deployment(shell,
     ana = start_cluster(shell)
     with monkeypatch.context() as earlier_release:
         earlier_release.setattr("node.api.jobs.admission._with_isolation", lambda _kind, change: change.new)
-        earlier_release.setattr("node.cli.compose.service.networks", lambda _file: {})
+        earlier_release.setattr("fofoca_cli.compose.service.networks", lambda _file: {})
         up(ana, SHOP)
     ana.ok("service", "deploy", "outside", "--image", IMAGE, "--", "serve")
     ana.ok("service", "restart", "shop-web")

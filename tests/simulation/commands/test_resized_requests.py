@@ -4,10 +4,10 @@ import random
 from pathlib import Path
 from typing import Any
 
+from fofoca_cli.slurm.syntax import parse_memory
 from node.config.sections import RuntimeSection
 from node.containers.allocations.container_spec import OfferedResources, base_limits
 from node.containers.allocations.slurm_variables import slurm_variables
-from node.slurm.syntax import parse_memory
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually

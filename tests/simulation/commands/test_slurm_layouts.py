@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from node.slurm.syntax import parse_memory
+from fofoca_cli.slurm.syntax import parse_memory
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 

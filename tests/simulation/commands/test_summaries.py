@@ -21,7 +21,7 @@ def test_many_tasks_are_summarized(shell, monkeypatch):
     assert piped.out.splitlines()[1].split()[0] == "TASK"
     assert shell.call(shell.cluster.request, "n2", "GET", f"/v1/jobs/{job}/summary", user="eve").status_code == 404
 
-    monkeypatch.setattr("node.cli.output.terminal_columns", lambda *_: 100)
+    monkeypatch.setattr("fofoca_cli.output.terminal_columns", lambda *_: 100)
     lines = ana.at("n2").output(f"fofoca job show {job}").splitlines()
     assert lines[1] == "5,000 tasks: 4,936 pending, 32 running, 32 succeeded"
     assert re.match(r"running on 2 nodes, mean use of 32 tasks: [1-9]\S* CPU, \S+ memory", lines[2])

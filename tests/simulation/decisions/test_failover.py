@@ -3,7 +3,7 @@
 import re
 from typing import Any
 
-from node.command_support.exit_codes import TEMPORARY_FAILURE
+from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually

@@ -10,7 +10,7 @@ from types import FunctionType, ModuleType
 
 import node
 
-CLIENT_PACKAGES = ("node.cli", "node.slurm", "node.lab", "node.command_support")
+CLIENT_PACKAGES = ("fofoca_cli", "fofoca_cli.slurm", "fofoca_cli.lab", "fofoca_cli.support")
 LIBRARY_MODULES = ("random", "trio._path", "httpx", "email.utils")
 """The library modules that import a replaced object by name, or that the agent imports late."""
 

@@ -2,13 +2,13 @@
 
 from typing import Any
 
-from node.cli.slurm_import import site_settings
-from node.slurm import settings_writer
-from node.slurm.associations import AccountTree
-from node.slurm.options.request import Submission, job_body
-from node.slurm.options.sbatch_options import SBATCH
-from node.slurm.site_import.account_dump import Settings
-from node.slurm.site_import.slurm_conf import read_slurm_conf
+from fofoca_cli.slurm import settings_writer
+from fofoca_cli.slurm.associations import AccountTree
+from fofoca_cli.slurm.options.request import Submission, job_body
+from fofoca_cli.slurm.options.sbatch_options import SBATCH
+from fofoca_cli.slurm.site_import.account_dump import Settings
+from fofoca_cli.slurm.site_import.slurm_conf import read_slurm_conf
+from fofoca_cli.slurm_import import site_settings
 from scheduler.model.resources import Resources
 from tests.simulation.slurm_sites.workloads import DIRECTORY, USERS, Job
 

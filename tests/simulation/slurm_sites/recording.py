@@ -19,7 +19,7 @@ import msgspec
 from tests.references import read_reference, write_reference
 from tests.simulation.slurm_sites.workloads import DIRECTORY, IMPOSSIBLE, SEEDS, USERS, Attempt, Job, generate
 
-SCRIPT = DIRECTORY.parents[1] / "node/slurm/reference/slurm.sh"
+SCRIPT = DIRECTORY.parents[1] / "fofoca_cli/slurm/reference/slurm.sh"
 FIRST_PORT = 18_000
 PORTS_PER_CLUSTER = 20
 POLL_S = 15

@@ -5,9 +5,9 @@ from math import inf
 
 import msgspec
 
+from fofoca_cli.slurm import settings_writer
+from fofoca_cli.slurm.job_listing import state_of
 from node.api.schema.job_schema import read_submission
-from node.slurm import settings_writer
-from node.slurm.job_listing import state_of
 from scheduler.model.events import Event, SetSetting, SubmitJob
 from scheduler.model.job import JobSpec
 from scheduler.model.task import AllocationId, Result

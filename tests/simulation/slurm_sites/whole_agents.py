@@ -6,7 +6,7 @@ from typing import Any
 import trio
 from msgspec.structs import replace
 
-from node.slurm.job_listing import lines
+from fofoca_cli.slurm.job_listing import lines
 from scheduler.model.resources import Resources
 from tests.simulation.cluster import IMAGE, Cluster, HostSpec, simulate
 from tests.simulation.slurm_sites.inputs import IDLE_S, capacities, home_of, imported_settings, request_body

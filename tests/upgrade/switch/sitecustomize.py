@@ -12,7 +12,7 @@ from pathlib import Path
 _links = Path(os.environ["LINKS_TO_CODE"])
 _node_link = _links / Path(sys.orig_argv[-1]).stem  # an agent's last argument is its configuration, NODE.toml
 _is_agent = _node_link.is_symlink() and not any(
-    word.startswith("node.lab.") for word in sys.orig_argv
+    word.startswith("fofoca_cli.lab.") for word in sys.orig_argv
 )  # these only start an agent
 _code = os.readlink(_node_link if _is_agent else _links / "others")
 sys.path.insert(0, _code)

@@ -9,8 +9,8 @@ import msgspec
 import pytest
 from click.testing import CliRunner
 
+from fofoca_cli.commands import cluster_backup
 from node.base.errors import Conflict, InvalidValue
-from node.cli.commands import cluster_backup
 from node.features.backup import archive, summary
 from node.features.backup.restore import prepare_ledger
 from node.ledger.backups import LedgerBackups

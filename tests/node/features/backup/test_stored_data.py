@@ -9,8 +9,8 @@ import pytest
 import trio
 from click.testing import CliRunner
 
-from node.cli.commands import cluster_backup
-from node.command_support.exit_codes import CommandError
+from fofoca_cli.commands import cluster_backup
+from fofoca_cli.support.exit_codes import CommandError
 from node.features.backup import archive
 from node.features.backup.archive import Archive, BackupError, BackupSummary, WorkloadNeeds
 from node.features.backup.snapshot_directory import SnapshotDirectory

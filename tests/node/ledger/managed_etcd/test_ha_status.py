@@ -10,8 +10,8 @@ from cluster import Member, Status
 from cluster.problems.facts import Facts, HaFacts
 from cluster.problems.rules import find_problems
 from cluster.replication.model import Fault, HaNodeStatus, LedgerLocation
-from node.cli.commands.cluster_status import describe_problems
-from node.cli.commands.protection import summary
+from fofoca_cli.commands.cluster_status import describe_problems
+from fofoca_cli.commands.protection import summary
 from node.ledger.managed_etcd.ha_status import KEY, HaStatusTable, failover_status
 
 LOCATION = LedgerLocation().successor("e1", {"n1": "https://n1"})

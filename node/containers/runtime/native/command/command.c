@@ -3,7 +3,7 @@
  *   fofoca-launcher PYTHON SCRIPT [ARGUMENT...]
  *
  * It hands the command to the caller's command server if one is running, and otherwise executes `PYTHON -IS SCRIPT`.
- * node/command_support/server/__init__.py describes the protocol. */
+ * fofoca_cli/support/server/__init__.py describes the protocol. */
 
 #include <errno.h>
 #include <fcntl.h>
@@ -22,7 +22,7 @@
 #include "command_context.h"
 #include "command_handover.h"
 
-/* These match node/command_support/repeated_commands.py. */
+/* These match fofoca_cli/support/repeated_commands.py. */
 #define MODE_VARIABLE "FOFOCA_COMMAND_SERVER"
 #define TICKET_VARIABLE "_FOFOCA_LAUNCHER_1"
 #define SOCKET_PREFIX "fofoca-commands-"

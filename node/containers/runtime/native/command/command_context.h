@@ -12,7 +12,7 @@ enum { CONTEXT_BYTES = 1 << 15 };
 int read_text(int directory, const char *path, char *text, size_t capacity);
 
 /* Describe a process's privileges and its view of the host in up to CONTEXT_BYTES. Return whether that succeeded.
- * node/command_support/server/context.py makes the same comparison for the server. */
+ * fofoca_cli/support/server/context.py makes the same comparison for the server. */
 int read_context(pid_t pid, char *context);
 
 /* Return a hash of this process's context, the installation, and all settings that a worker inherits from its server

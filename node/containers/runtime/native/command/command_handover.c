@@ -15,7 +15,7 @@
 #include <sys/stat.h>
 #include <unistd.h>
 
-/* The first two match node/command_support/server/worker.py, and the next two node/command_support/exit_codes.py. */
+/* The first two match fofoca_cli/support/server/worker.py, and the next two fofoca_cli/support/exit_codes.py. */
 enum { DESCRIPTORS_MAX = 128, RUN_DIRECTLY = 256, OUTCOME_UNKNOWN = 76, INTERRUPTED = 130, GREETING_TIMEOUT_MS = 2000 };
 
 /* The positions of the descriptors in a request. */

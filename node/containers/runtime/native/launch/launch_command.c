@@ -245,7 +245,7 @@ static void update_times(char **environment) {
     *end_at = end_text;
 }
 
-/* Apply the submitter's soft limits, which node/slurm/options/ulimits.py encodes as "RESOURCE:VALUE,...". */
+/* Apply the submitter's soft limits, which fofoca_cli/slurm/options/ulimits.py encodes as "RESOURCE:VALUE,...". */
 static void inherit_limits(const char *variable) {
     char *limits = getenv(variable);
     if (limits) {

@@ -1,7 +1,7 @@
 /* How the processes that run a job's steps are found, and how they receive requests.
  *
  * Each of them marks itself with a POSIX lock on one byte of the job's step table. The kernel removes the mark when the
- * process exits, and children do not inherit it. node/slurm/commands/step_marks.py uses the same offsets. */
+ * process exits, and children do not inherit it. fofoca_cli/slurm/commands/step_marks.py uses the same offsets. */
 
 #ifndef FOFOCA_STEP_MARKS_H
 #define FOFOCA_STEP_MARKS_H

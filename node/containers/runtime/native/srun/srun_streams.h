@@ -29,7 +29,7 @@ void copy_output(struct task *task, int which);
 /* Write the incomplete last line of such a stream, and close the stream. */
 void close_output(struct task *task, int which);
 
-/* Report an event to the srun that started this part. node/slurm/commands/step_output.py lists the events. */
+/* Report an event to the srun that started this part. fofoca_cli/slurm/commands/step_output.py lists the events. */
 void report_event(const char *name);
 
 /* Store a line for stderr. Event handlers use this, because they must not block. */

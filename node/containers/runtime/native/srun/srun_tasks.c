@@ -248,7 +248,7 @@ static void reap(void) {
     }
 }
 
-/* Handle Ctrl-C as Slurm does. node/slurm/commands/step_control.py does the same for a step on several nodes. */
+/* Handle Ctrl-C as Slurm does. fofoca_cli/slurm/commands/step_control.py does the same for a step on several nodes. */
 static void on_interrupt(void) {
     static int64_t abort_until_ms;
     int aborts = monotonic_ms() < abort_until_ms;

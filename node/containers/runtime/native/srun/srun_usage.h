@@ -5,7 +5,7 @@
 
 #include <sys/types.h>
 
-/* The usage of some tasks. `StepUsage` in node/slurm/commands/step_usage.py has the same fields. */
+/* The usage of some tasks. `StepUsage` in fofoca_cli/slurm/commands/step_usage.py has the same fields. */
 struct usage {
     long long cpu_ms, system_ms;         /* totals; the first includes the second */
     long long peak_kb, peak_node;        /* the largest process, and its node's index in the job */

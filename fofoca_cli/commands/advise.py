@@ -1,0 +1,151 @@
+"""`fofoca job advise`: recommend resource requests from measured usage."""
+
+import sys
+from typing import Literal, TextIO
+
+import click
+
+from fofoca.documents import AdviceDocument
+from fofoca.transport.agents import Agents
+from fofoca_cli import output
+from fofoca_cli.support import connect
+from fofoca_cli.support.task_pages import fetch_full_job
+from node.base.errors import ApiProblem
+from node.base.plain_text import printable
+
+MIN_RELATIVE_CHANGE = 0.1
+"""The fraction of the current request that a change must exceed to be recommended."""
+
+
+@click.command(short_help="Recommend resource requests from past usage.")
+@click.option("--apply", is_flag=True, help="Apply the recommendations to services. Batch jobs are not changed.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@connect.connection_options
+def advise(apply: bool, as_json: bool) -> None:
+    """Compare the resource requests of running jobs with their usage, and recommend new requests.
+
+    A task's CPU need is its highest usage over a window of a few minutes. Its memory need is its peak, without the page
+    cache. The recommendation adds 20%, and the busiest instance decides for a service. A task must run for an hour
+    before it gets a recommendation.
+    """
+    agents = connect.agents()
+    response = agents.list_advice()
+    if missing := response.missing:
+        print(f"fofoca: No response from {missing}. Tasks running there are not included.", file=sys.stderr)
+    rows: list[AdviceDocument] = response.json()
+    advised = sorted(filter(_is_significant, rows), key=lambda row: -_freed(row)["cpu_milli"])
+    if as_json:
+        output.print_json(rows)
+    else:
+        _print(rows, advised)
+    if apply:
+        services = [row for row in advised if row["kind"] == "service"]
+        if missing:
+            services = _fully_measured(agents, services, set(missing.split(",")))
+        _apply(agents, services, sys.stderr if as_json else sys.stdout)
+
+
+def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str]) -> list[AdviceDocument]:
+    """Omit and report the services with a task on a `missing` node, because that task may be the busiest."""
+    measured = []
+    row_by_service = {(row["owner"], row["service"] or row["job"]): row for row in rows}
+    for row in row_by_service.values():
+        if row["service"]:
+            service = agents.get_service(row["service"], owner=row["owner"]).json()
+            nodes = {instance["node"] for instance in service["instances"]}
+        else:
+            nodes = {task["node"] for task in fetch_full_job(agents, row["job"])["tasks"]}
+        if unknown := ", ".join(sorted(nodes & missing)):
+            name = row["service"] or row["job"]
+            print(f"fofoca: {name} was not updated: its usage on {unknown} is unknown. Try again.", file=sys.stderr)
+        else:
+            measured.append(row)
+    return measured
+
+
+def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
+    for row in advised:
+        print(_line(row))
+    freed = [tuple(_freed(row).values()) for row in advised]
+    if advised:
+        totals = []
+        for sign, meaning in ((1, "would be freed"), (-1, "more would be requested")):
+            cpu_milli = sum(max(0, sign * cpu) for cpu, _ in freed)
+            memory_bytes = sum(max(0, sign * memory) for _, memory in freed)
+            if cpu_milli or memory_bytes:
+                totals.append(f"{_amounts(cpu_milli, memory_bytes)} {meaning}")
+        print("Total:", "; ".join(totals))
+    elif rows:
+        recent_count = sum(row["ask_cpu_milli"] is None for row in rows)
+        reason = f": {recent_count} of {len(rows)} jobs have run for less than an hour" if recent_count else ""
+        print(f"No recommendations{reason}")
+    else:
+        print("No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.")
+
+
+def _is_significant(row: AdviceDocument) -> bool:
+    if row["ask_cpu_milli"] is None:
+        return False
+    freed = _freed(row)
+    return any(abs(freed[name]) > MIN_RELATIVE_CHANGE * row["tasks"] * row[name] for name in freed)
+
+
+def _freed(row: AdviceDocument) -> dict[Literal["cpu_milli", "memory_bytes"], int]:
+    cpu_milli, memory_bytes = _recommended(row)
+    return {
+        "cpu_milli": row["tasks"] * (row["cpu_milli"] - cpu_milli),
+        "memory_bytes": row["tasks"] * (row["memory_bytes"] - memory_bytes),
+    }
+
+
+def _recommended(row: AdviceDocument) -> tuple[int, int]:
+    """Return the recommended millicores and bytes of memory of a row that has a recommendation."""
+    assert row["ask_cpu_milli"] is not None
+    assert row["ask_memory_bytes"] is not None
+    return row["ask_cpu_milli"], row["ask_memory_bytes"]
+
+
+def _line(row: AdviceDocument) -> str:
+    requested = _amounts(row["cpu_milli"], row["memory_bytes"])
+    needs = _amounts(row["needs_cpu_milli"], row["needs_memory_bytes"])
+    recommended = _amounts(*_recommended(row))
+    task_count_text = f" ({row['tasks']} tasks)" if row["tasks"] > 1 else ""
+    return (
+        f"{row['job']} {row['name']}{task_count_text}: requests {requested}, needs {needs}; recommended: {recommended}"
+    )
+
+
+def _amounts(cpu_milli: int, memory_bytes: int) -> str:
+    cores = f"{cpu_milli / 1000:.3g}"
+    text = "1 core" if cores == "1" else f"{cores} cores"
+    if memory_bytes:
+        text += f" and {output.size(memory_bytes)}"
+    return text
+
+
+def _apply(agents: Agents, rows: list[AdviceDocument], out: TextIO) -> None:
+    """Update each service once. If an update is rejected, report it and continue with the other services."""
+    done = set()
+    for row in rows:
+        cpu_milli, memory_bytes = _recommended(row)
+        limit = max(row["memory_limit_bytes"], memory_bytes)  # lowering the request does not lower the limit
+        body = {
+            "cpu_milli": cpu_milli,
+            "memory_bytes": memory_bytes,
+            "limit": {"memory_bytes": limit},
+        }
+        service = row["service"]
+        key = (row["owner"], service) if service else row["job"]
+        if key in done:
+            continue
+        done.add(key)
+        name = service or f"{row['job']} {row['name']}"
+        try:
+            if service:
+                agents.update_service(service, {**body, "name": service}, owner=row["owner"])
+            else:
+                agents.update_job(row["job"], body)
+        except ApiProblem as problem:
+            print(f"fofoca: {name}: {printable(str(problem))}", file=sys.stderr)
+        else:
+            print(f"{name}: updated", file=out)

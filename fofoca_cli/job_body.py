@@ -1,0 +1,347 @@
+"""Build the request body for `fofoca submit`, `run` and `service deploy` from the command-line options."""
+
+import contextlib
+import os
+import re
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import ExitStack, suppress
+from pathlib import Path
+from typing import Any, Literal, overload
+
+import click
+
+from fofoca import submitter
+from fofoca.documents import ForecastDocument, SubmittedDocument
+from fofoca.job_syntax import apply_implied_options
+from fofoca.local_system import current_umask, linux_path
+from fofoca.quantities import has_no_unit
+from fofoca.sync_manifest import MANIFEST
+from fofoca.warning_kinds import as_advice
+from fofoca_cli.arguments import with_option_names
+from fofoca_cli.options import environment
+from fofoca_cli.options.forms import read
+from fofoca_cli.options.job import DASHES, command_line_rows, parameter
+from fofoca_cli.support import connect
+from fofoca_cli.support.released_agents import send_with_sizing
+from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.job_syntax import resolve_shorthands, with_gpus
+from scheduler.model.job_name import job_name
+from scheduler.model.option_row import SAME_OPTION, Option
+from scheduler.model.options import OPTIONS
+from scheduler.text_encoding import SAMPLE_BYTES
+
+ENVIRONMENT = "environment"
+"""The value form shared by the options that together set the environment variables."""
+MULTI_FIELD_OPTIONS = frozenset(row.name for row in OPTIONS if row.value == SAME_OPTION)
+"""Options that set more than one field."""
+DOUBTFUL_TIME_MAX_S = 60
+"""The largest time limit without a unit that probably means minutes, as it does in Slurm."""
+SYNCED = "synced"
+"""The key of the context's `meta` for `is_synced`."""
+
+
+@overload
+def submit_job(command: tuple[str, ...], options: dict[str, Any], *, test_only: Literal[1]) -> ForecastDocument: ...
+@overload
+def submit_job(
+    command: tuple[str, ...],
+    options: dict[str, Any],
+    *,
+    pip: tuple[str, ...] = (),
+    session: tuple[str, ...] = (),
+    attached: int = ...,
+) -> SubmittedDocument: ...
+def submit_job(
+    command: tuple[str, ...],
+    options: dict[str, Any],
+    *,
+    pip: tuple[str, ...] = (),
+    session: tuple[str, ...] = (),
+    **query: int,
+) -> SubmittedDocument | ForecastDocument:
+    """Submit a job and return the response. Errors about an API field refer to the corresponding option.
+
+    `session` is the user's command if `command` is only the placeholder of an interactive job.
+    """
+    body = build_submission(command, options)
+    body = with_uploads(body, Path(), sync=bool(options.get("sync")) and "test_only" not in query)
+    with errors_with_option_names(session or command, body):
+        if pip:
+            body = _with_packages(body, pip)
+        elif not options["image"]:
+            body = with_submitter(body, Path(), options["export"])
+        strict = 1 if options["strict"] else None
+        response = send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
+    if "test_only" not in query and not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
+        _require_results_of_dependencies(body, response["id"])
+    return response
+
+
+def _require_results_of_dependencies(body: dict[str, Any], job_id: int) -> None:
+    """Cancel a new job that runs in the directory itself, if it would miss the results of a job in a copy.
+
+    Only the response to the submission shows whether the job gets a copy too.
+    """
+    from fofoca.sync import inherited_inputs
+
+    with ExitStack() as cleanup:
+        cleanup.callback(_cancel, job_id)
+        inherited_inputs(connect.agents(), body, Path.cwd(), can_inherit=False)
+        cleanup.pop_all()
+
+
+def _cancel(job_id: int) -> None:
+    with suppress(ApiProblem):  # It has already finished.
+        connect.agents().cancel_job(job_id)
+
+
+def with_submitter(body: dict[str, Any], directory: Path, export: str | None = None) -> dict[str, Any]:
+    """Return the body of a job, a schedule or a workflow with the field `submitter`, if a node can use that."""
+    if not submitter.is_local(connect.agents().addresses):
+        return body
+    env = None
+    if "text" in body.get("script", {}):
+        env = {}  # A script's body already has its variables.
+    elif export:
+        from fofoca_cli.slurm.options.request import environment as exported
+
+        env = exported(export, os.environ)
+    body = submitter.with_submitter(body, directory, env)
+    if click.get_current_context().params.get("wait"):
+        body["submitter"]["waits"] = True
+    return body
+
+
+def send[Response](request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) -> Response:
+    """Submit a job, a schedule or a workflow. If the node requires a copy of the directory, send that too."""
+    try:
+        response = send_with_sizing(request, body)
+    except ApiProblem as problem:
+        if not submitter.can_amend(body, problem):
+            raise
+        from fofoca_cli.progress import transfer_progress
+
+        with transfer_progress("uploading") as progress:
+            body = submitter.amended(connect.agents(), body, problem, print_warning, progress)
+        response = send_with_sizing(request, body)
+    artifacts = (job.get("files", {}).get("artifacts", ()) for job in submitter.jobs_of(body))
+    click.get_current_context().meta[SYNCED] = any(MANIFEST in paths for paths in artifacts)
+    return response
+
+
+def is_synced() -> bool:
+    """Return whether the jobs that this command has submitted run in a copy of the directory."""
+    return bool(click.get_current_context().meta.get(SYNCED))
+
+
+def _with_packages(body: dict[str, Any], pip: tuple[str, ...]) -> dict[str, Any]:
+    """Build the environment of --pip, and return the body of a job that uses it."""
+    from fofoca.client import run_blocking
+    from fofoca.environments import with_packages
+    from fofoca.failover import Failover
+    from fofoca.operations import Operations
+
+    operations = Operations(Failover(connect.agents()))
+    return run_blocking(operations.cluster, with_packages(operations, body, pip))
+
+
+def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[str, Any]:
+    """Upload the local paths of a job or workflow, which start at `directory`, and return the body with digests."""
+    files = [job.get("files", {}) for job in submitter.jobs_of(body)]
+    if not sync and not any(part.get("uploads") or part.get("artifacts") for part in files):
+        return body
+    from fofoca_cli.progress import transfer_progress
+
+    with transfer_progress("uploading") as progress:
+        return submitter.with_uploads(connect.agents(), body, directory, print_warning, progress, sync=sync)
+
+
+def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
+    """Return the request body for a command, or for the batch script that the command names."""
+    context = click.get_current_context()
+    if context.meta.get(DASHES, True) or options["args"]:
+        file = None
+    else:
+        file = _find_script(command)
+    if not command and not options["image"]:
+        raise click.UsageError(
+            "No command to run. Add the command after --, or use an --image that has a default command.", context
+        )
+    if file is None:
+        body = body_of(command, options)
+        # An upload, a volume or an earlier job can provide the program.
+        is_local = body.keys().isdisjoint(("image", "files", "script", "queueing", "rows"))
+        is_assignment = "argv" in body and re.fullmatch(r"[A-Za-z_]\w*=[^/]*", command[0])
+        if is_assignment or (is_local and not context.meta.get(DASHES, True)):
+            from fofoca_cli.command_mistakes import check_program
+
+            check_program(command)
+    else:
+        body = _with_script(file, command[1:], options)
+    reject_empty_values(context, options)
+    _check_shared_output(body)
+    return body
+
+
+def _check_shared_output(body: Mapping[str, Any]) -> None:
+    script = body.get("script", {})
+    if body.keys().isdisjoint(("array", "rows")) or script.get("append"):
+        return
+    for option, path in (("--output", script.get("stdout")), ("--error", script.get("stderr"))):
+        if path and not path.startswith("/dev/") and not re.search(r"%\d*[ajJ]", path):
+            from scheduler.model.risk import Risk, RiskCode
+
+            remedy = f"To keep each task's output, put %a in the name of {option}."
+            TERMINAL.check_risks(Risk(RiskCode.SHARED_OUTPUT, f"All tasks would overwrite {path}.", remedy))
+
+
+@contextlib.contextmanager
+def errors_with_option_names(command: tuple[str, ...] = (), body: Mapping[str, Any] | None = None) -> Iterator[None]:
+    """Convert API errors into `CommandError`, with field names replaced by option names.
+
+    `command` and `body` describe a submission, for the error about an image that the user did not specify.
+    """
+    try:
+        yield
+    except ApiProblem as problem:
+        context = click.get_current_context()
+        is_about_image = problem.document.get("field") == "image" and problem.document.get("value") in ("", "host")
+        if is_about_image and command and body is not None and not context.params["image"]:
+            from fofoca_cli.command_mistakes import missing_image
+
+            raise missing_image(command, body) from None
+        params = context.command.params
+        option_names = {name.removeprefix("--") for parameter in params for name in parameter.opts}
+        raise with_option_names(problem, option_names) from None
+
+
+def _find_script(words: tuple[str, ...]) -> Path | None:
+    """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
+    if not words:
+        return None
+    path = Path(words[0])
+    try:
+        if not path.is_file():
+            return None
+        from fofoca_cli.slurm.options.directives import is_script
+
+        with path.open("rb") as file:
+            return path if is_script(file.read(SAMPLE_BYTES)) else None
+    except OSError:
+        return None
+
+
+def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
+    """Return the request body built from a script's directives. Command-line options override the directives."""
+    from fofoca_cli.options.script import script_body  # imported lazily: it needs most modules of sbatch
+
+    typed = body_of((), options)
+    body = script_body(
+        file,
+        arguments,
+        options["export"],
+        typed.get("script", {}),
+        bool(options.get("strict")),
+        partition=typed.get("queueing", {}).get("partition", ""),
+        memory_bytes=typed.get("memory_bytes"),
+        is_exclusive=typed.get("queueing", {}).get("exclusive", False),
+        has_size=not typed.keys().isdisjoint(("cpu_milli", "extra", "gang", "limit", "limits")),
+    )
+    for name, value in typed.items():
+        body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
+    return body
+
+
+def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
+    """Return the request body. Options that are not set are omitted, so that the node's defaults apply."""
+    body = fields_of(_with_gpus(options), OPTIONS)
+    if variables := environment.variables(options.get("env_file") or (), options.get("env") or ()):
+        body["env"] = variables
+    if command:
+        body["arguments" if options["args"] else "argv"] = list(command)
+    _adjust_dependent_fields(options, body)
+    if not body.get("name"):
+        body.pop("name", None)
+        if command and not options["args"]:
+            body["name"] = job_name(os.path.basename(command[0]))
+    _apply_no_healthcheck(body.get("life", {}))
+    apply_implied_options(body)
+    return resolve_shorthands(body)
+
+
+def _with_gpus(options: Mapping[str, Any]) -> Mapping[str, Any]:
+    """Return the options with --gpus converted into the equivalent --extra."""
+    gpus = options.get("gpus")
+    extra = options.get("extra") or ()
+    return {**options, "extra": with_gpus(gpus, extra)} if gpus else options
+
+
+def _apply_no_healthcheck(life: dict[str, Any]) -> None:
+    if "image_health" in life:
+        if "health" in life:
+            raise InvalidValue("no-healthcheck", True, "Do not combine it with other health check options.")
+        life["health"] = None  # also removes a service's existing check
+
+
+def fields_of(options: Mapping[str, Any], rows: Iterable[Option]) -> dict[str, Any]:
+    """Convert the values of the options in `rows` into API fields."""
+    body: dict[str, Any] = {}
+    for row in command_line_rows(rows):
+        value = options.get(parameter(row.name))
+        if value in (None, ()) or row.value.form == ENVIRONMENT:
+            continue
+        parsed = read(row.value.form, value, row.name)
+        if row.name == "time":
+            _warn_about_bare_time(str(value).strip(), parsed)
+        parent, _, last = row.field.rpartition(".")
+        if row.name in MULTI_FIELD_OPTIONS:
+            _set_fields(body, parent, parsed)
+        elif isinstance(parsed, dict):
+            _set_fields(body, row.field, parsed)
+        else:
+            _set_fields(body, parent, {last: parsed})
+    return body
+
+
+def _warn_about_bare_time(text: str, seconds: float) -> None:
+    if has_no_unit(text) and 0 < seconds <= DOUBTFUL_TIME_MAX_S:
+        TERMINAL.warn(
+            as_advice(f"The time limit {text} is in seconds. Write {text}m for minutes, or {text}s for seconds.")
+        )
+
+
+def _set_fields(body: dict[str, Any], path: str, fields: Mapping[str, Any]) -> None:
+    non_null = {name: value for name, value in fields.items() if value is not None}
+    if path and non_null:
+        for step in path.split("."):
+            body = body.setdefault(step, {})
+    body |= non_null
+
+
+def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -> None:
+    """Validate and adjust the fields that depend on more than one option."""
+    http = body.get("life", {}).get("health", {}).get("http")
+    if http and "port" not in http:
+        name = "health-host" if "host" in http else "health-status"
+        raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
+    if "rows" in body:
+        from fofoca_cli.options.rows import check_options
+
+        check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
+    if "script" in body:
+        body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}
+
+
+def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:
+    """Raise InvalidValue for an empty option value, except for --name.
+
+    An empty value usually comes from an unset shell variable and must not select the default.
+    """
+    for option in context.command.params:
+        if options.get(option.name or "") == "" and option.name != "name":
+            raise InvalidValue(
+                option.opts[0].removeprefix("--"),
+                "",
+                "The value must not be empty. Check for an unset shell variable.",
+            )

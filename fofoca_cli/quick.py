@@ -1,0 +1,55 @@
+"""Run the most frequent commands without click, which takes longer to import than they take to run.
+
+The agent also starts this way, so that click does not stay in its memory.
+
+Only the simplest forms are handled here. All other forms, including `--help` and invalid arguments, go to `program.py`.
+"""
+
+import os.path
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from fofoca.local_system import require_linux
+from fofoca_cli.support.exit_codes import DONE
+
+if TYPE_CHECKING:
+    from fofoca_cli.error_handling import Command
+
+
+def find_quick_command(args: Sequence[str]) -> Command | None:
+    """Return a function that runs `args` without click, or None if the full parser is needed."""
+    match args:
+        case ["version"] | ["--version"]:
+            return _version
+        case ["jobs"] | ["jobs", "--json"] | ["job", "ls"] | ["job", "ls", "--json"]:
+            return _jobs
+        case ["agent", "--config", path] | ["agent", "--config", path, "--first-start", _] if os.path.isfile(path):
+            return _agent
+    return None
+
+
+def _version(_: list[str]) -> int:
+    from node.base.version import version
+
+    print(f"fofoca {version()}")
+    return DONE
+
+
+def _jobs(args: list[str]) -> int:
+    from fofoca_cli.job_list import print_jobs
+    from fofoca_cli.support.connect import agents
+
+    print_jobs(agents(), as_json="--json" in args)
+    return DONE
+
+
+def _agent(args: list[str]) -> int:
+    require_linux("`fofoca agent`")
+    from pathlib import Path
+
+    from fofoca_cli.run_agent import run_agent
+
+    _, _, config, *first_start_args = args
+    first_start = Path(first_start_args[-1]) if first_start_args else None
+    run_agent(Path(config), first_start)
+    return DONE

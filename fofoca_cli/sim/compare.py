@@ -1,0 +1,233 @@
+"""`fofoca sim compare`: replay a history before and after a change, and show who gains and who loses."""
+
+import mmap
+import os
+import sys
+import threading
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
+from math import isfinite
+from operator import itemgetter
+from typing import TYPE_CHECKING
+
+import click
+
+from fofoca_cli.output import bar, duration, print_json, print_table
+from fofoca_cli.progress import progress_line
+from fofoca_cli.sim.agents_policy import note_split_jobs, note_unused_nodes, print_validation, record_dropped_jobs
+from fofoca_cli.sim.changes import Changes, Study, change_options
+from fofoca_cli.sim.inputs import ANY_SIZE, findings_document, format_findings, print_findings, strict_option
+from fofoca_cli.sim.period import period_options, select_period
+from fofoca_cli.sim.plan import PROGRESS_S
+from fofoca_cli.sim.progress import check_writable, open_result
+from fofoca_cli.support import connect, exit_codes
+from fofoca_cli.support.exit_codes import CommandError
+
+if TYPE_CHECKING:
+    from sim.planning.compare import ClusterComparison
+    from sim.planning.scenario import Scenario
+    from sim.traces.batch_trace import BatchTrace
+
+REFRESH_S = 0.5
+
+
+@click.command(short_help="Show who gains and loses from a change.")
+@click.argument("history", metavar="TRACE")
+@click.argument("before", metavar="BEFORE")
+@click.argument("after", required=False, metavar="[AFTER]")
+@change_options()
+@click.option("--node-type", "type_texts", multiple=True, metavar="NAME:cpu=64,memory=256G",
+    help="Define a node type for --add, with the keys of `fofoca sim plan`.")  # fmt: skip
+@period_options
+@click.option("--runs", type=click.IntRange(2, 100), default=5, show_default=True,
+    help="Number of replays on each side, with slightly different arrival times.")  # fmt: skip
+@click.option("--engine", type=click.Choice(["auto", "queue", "agents"]), default="auto", show_default=True,
+    help="The fastest engine that honours both sides, the Fofoca queue, or the agent simulation.")  # fmt: skip
+@click.option("--node-hour-price", type=click.FloatRange(0), default=0, metavar="PRICE",
+    help="Cost of keeping one node on for an hour. The result then states the cost or the saving.")  # fmt: skip
+@click.option("--energy-price", type=click.FloatRange(0), nargs=2, default=(0, 0), metavar="PRICE WATTS",
+    help="Price of a kWh and the power of an idle node, which add to --node-hour-price.")  # fmt: skip
+@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE.")
+@strict_option
+@click.option("--json", "as_json", is_flag=True, help="Print all groups and affected jobs as one JSON document.")
+@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report.")
+@connect.connection_options
+def compare(
+    history: str,
+    before: str,
+    after: str | None,
+    changes: Changes,
+    type_texts: Sequence[str],
+    since: str | None,
+    until: str | None,
+    runs: int,
+    engine: str,
+    node_hour_price: float,
+    energy_price: tuple[float, float],
+    mapping: str | None,
+    strict: bool,
+    as_json: bool,
+    report: str | None,
+) -> None:
+    """Replay the jobs of TRACE before and after a change, and show which users and jobs gain or lose.
+
+    A side is a slurm.conf, a cluster file, a snapshot, or `live` for the running cluster, which is only read. After
+    commas, add a settings file, or the associations and QOS from `sacctmgr --parsable2 show`. AFTER uses the files of
+    BEFORE that it does not replace. BEFORE is the cluster that ran the jobs, and the options change only AFTER.
+
+    \b
+    fofoca sim compare DUMP today.conf proposed.conf --report change.html
+    fofoca sim compare DUMP nodes.toml,today.json proposed.json
+    fofoca sim compare DUMP live --set user/ana cpu_max=64
+    fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
+    """
+    from fofoca_cli.sim.compare_sides import load_sides
+    from sim.planning.compare import compare_clusters
+    from sim.planning.compare_report import comparison_document, comparison_report, describe_size
+    from sim.planning.verdict import verdict_of
+    from sim.purchase.offers import parse_offer
+    from sim.traces.batch import SlurmRules, read_batch
+
+    if after is None and not changes:
+        raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
+    if type_texts and "add" not in changes:
+        raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
+    kwh_price, watts = energy_price
+    hourly_price = node_hour_price + kwh_price * watts / 1000
+    if not isfinite(hourly_price):
+        raise CommandError("A price is not a finite number. Use values such as --energy-price 0.25 150.")
+    check_writable("--report", report)
+    sides = load_sides(before, after, changes, report, [parse_offer(text, needs_price=False) for text in type_texts])
+    descriptions = [sides.study.recorded, sides.study.proposed]
+    rules = SlurmRules(sides.study.recorded.slurm.cluster_name)
+    source = select_period(read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=rules), since, until)
+    first, second = _scenarios(source, sides.study, engine)
+    findings = [source.bad, *(description.findings for description in descriptions)]
+    cores = [side.physical_cores(scenario) for side, scenario in zip(descriptions, (first, second), strict=True)]
+    try:
+        with _progress(2 * runs, len(first.source.workload)) as progress:
+            comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
+        gaps = sides.study.gaps(first, second)
+        comparison = replace(comparison, change=sides.change, not_simulated=gaps, node_hour_price=hourly_price)
+        comparison = replace(comparison, new_nodes=_prices(sides.study))
+        verdict = verdict_of(comparison)
+    except KeyboardInterrupt:
+        raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
+    record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
+    print_findings(*findings, rows="jobs")
+    print_validation(comparison.validation)
+    before = f"{sides.before} ({describe_size(first)})"
+    after = f"{sides.after} ({describe_size(second)})"
+    if report is not None:
+        with open_result(report) as out:
+            out.write(comparison_report(comparison, verdict, before, after, format_findings(*findings, rows="jobs")))
+    if as_json:
+        print_json(
+            {
+                "before": sides.before,
+                "after": sides.after,
+                **comparison_document(comparison, verdict),
+                **findings_document(*findings),
+            }
+        )
+    else:
+        _print(comparison, verdict.text, before, after)
+
+
+def _prices(study: Study) -> list[tuple[float, float]]:
+    prices = {offer.node.name: (offer.node.price, offer.running) for offer in study.offers}
+    additions = (text.partition("x") for text in study.changes.get("add", ()))
+    return [prices[name] for count, _, name in additions if name in prices for _ in range(int(count))]
+
+
+def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
+    """Return the history on each cluster, and record the assumptions."""
+    from fofoca_cli.sim.compare_sides import with_recorded_accounts
+    from sim.planning.compare import on_common_engine
+    from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
+    from sim.traces.batch import MEMORY_IGNORED
+
+    source.bad.check_share()
+    source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
+    descriptions = with_recorded_accounts([study.recorded, study.proposed], source)
+    scenarios = []
+    for description in descriptions:
+        scenario = description.scenario(source)
+        if source.knows_memory and not description.slurm.counts_memory:
+            description.findings.assume(MEMORY_IGNORED)
+            scenario = scenario._replace(source=source.without_memory())
+        scenarios.append(scenario)
+    scenarios[1] = study.changed(scenarios[1])
+    past, future = (scenario._replace(settings=sorted(scenario.settings, key=itemgetter(0))) for scenario in scenarios)
+    if past == future:
+        study.proposed.findings.assume("the simulated nodes and settings are the same as before")
+    for description, scenario in zip(descriptions, scenarios, strict=True):
+        assert scenario.cluster is not None
+        note_split_jobs(scenarios[0].source, scenario.cluster.types)
+        note_unused_nodes(scenario, description.findings)
+        waiting = sum(not replica.node for replica in scenario.services)
+        if waiting:
+            description.findings.assume(f"{waiting} service replicas are waiting for a node, and use no resources")
+    scenarios = on_common_engine(scenarios, {"queue": FOFOCA_QUEUE, "agents": AGENT_SIMULATION}.get(engine))
+    for description, scenario in zip(descriptions, scenarios, strict=True):
+        scenario.note_omissions(description.findings)
+    return scenarios
+
+
+class _Counters:
+    """Integers that worker processes share. Forked ones inherit the mapping, and those on Windows open it by name."""
+
+    def __init__(self, count: int, name: str) -> None:
+        self._name = name
+        if sys.platform == "win32":
+            shared = mmap.mmap(-1, 8 * count, tagname=name)
+        else:
+            shared = mmap.mmap(-1, 8 * count)
+        self.values = memoryview(shared).cast("q")
+
+    def __reduce__(self) -> tuple[type[_Counters], tuple[int, str]]:
+        return _Counters, (len(self.values), self._name)
+
+    def store(self, index: int, value: int) -> None:
+        self.values[index] = value
+
+
+@contextmanager
+def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
+    """Yield a function with which worker processes report their submitted jobs, and display the total."""
+    submitted = _Counters(replays, f"fofoca-{os.getpid()}")
+    finished = threading.Event()
+    began = time.monotonic()
+
+    def display(show: Callable[[str], None]) -> None:
+        while not finished.wait(REFRESH_S):
+            share = sum(submitted.values) / (replays * jobs)
+            if share:
+                left_s = (time.monotonic() - began) * (1 - share) / share
+                show(f"{replays} replays {bar(share, 20)} {share:.0%}, about {duration(left_s)} left")
+
+    with progress_line(PROGRESS_S) as show:
+        thread = threading.Thread(target=display, args=(show,))
+        thread.start()
+        try:
+            yield submitted.store
+        finally:
+            finished.set()
+            thread.join()
+
+
+def _print(comparison: ClusterComparison, headline: str, before: str, after: str) -> None:
+    from sim.planning.compare_report import affected_jobs, method, question, summary_tables
+
+    print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline}")
+    for line in affected_jobs(comparison):
+        print(line)
+    for table in summary_tables(comparison):
+        print()
+        if table.rows:
+            print_table([column.upper() for column in (table.title, *table.columns[1:])], table.rows)
+        else:
+            print(f"{table.title}: none exceeds the noise.")
+    print(f"\n{method(comparison)}")

@@ -1,0 +1,65 @@
+"""Fetch a snapshot of the live cluster for the simulator, page by page from each node."""
+
+import sys
+import time
+from typing import TYPE_CHECKING
+
+from fofoca_cli.support import connect
+from fofoca_cli.support.exit_codes import CommandError
+from node.base.errors import ApiProblem, ClientError
+
+if TYPE_CHECKING:
+    from sim.planning.live_snapshot import Live
+
+PAGES_MAX = 100_000
+
+
+def fetch_snapshot() -> Live:
+    """Request a snapshot from every node. Unreachable nodes are listed in the snapshot's `missing` field and on stderr.
+
+    Raises CommandError if the caller is not an operator.
+    """
+    from scheduler.snapshot import NodeSnapshot
+    from sim.planning.live_snapshot import Live, decode_page, merge_pages
+
+    agents = connect.agents()
+    nodes = agents.list_nodes().json()
+    states = {str(node["name"]): str(node["state"]) for node in nodes}
+    taken_unix_s = time.time()
+    snapshots = []
+    missing = []
+    ignored: set[str] = set()
+    for name in sorted(states):
+        pages: list[NodeSnapshot] = []
+        after: int | None = 0
+        try:
+            while after is not None and len(pages) < PAGES_MAX:
+                response = agents.get_node_snapshot(name, after=after, all_fields=1)
+                pages.append(decode_page(response.body, ignored))
+                after = pages[-1].next
+        except ApiProblem as error:
+            if error.status == 403:
+                raise CommandError(f"Only operators can take a snapshot of the cluster: {error}") from None
+            missing.append(name)
+        except ClientError:
+            missing.append(name)
+        if after is None:
+            snapshots.append(merge_pages(pages))
+    asleep = {report.node: (report, leader) for leader in snapshots for report in leader.asleep}
+    for name in sorted(asleep.keys() & missing):  # Planners must count these hosts, because work would wake them.
+        report, leader = asleep[name]
+        snapshots.append(NodeSnapshot(name, leader.unix_s, report=report, rules=leader.rules, settings=leader.settings))
+        states[name] = "alive"
+    taken_over = {node["name"] for node in nodes if node.get("stand_in")}
+    missing = [name for name in missing if name not in asleep or name in taken_over]
+    if ignored:
+        raise CommandError(
+            f"Cannot take a snapshot: it would omit these options and settings of a newer release: "
+            f"{', '.join(sorted(ignored))}. Upgrade this command."
+        )
+    if missing:
+        print(
+            f"fofoca: no response from {', '.join(missing)}, so their jobs are missing from the snapshot",
+            file=sys.stderr,
+        )
+    return Live(taken_unix_s=taken_unix_s, states=states, missing=tuple(missing), nodes=tuple(snapshots))

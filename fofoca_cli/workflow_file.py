@@ -1,0 +1,98 @@
+"""Submit the workflow file of `fofoca submit --file`. Every step is validated before any file is uploaded."""
+
+import contextlib
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, cast
+
+import click
+
+from fofoca.documents import NamedJobsDocument, WorkflowBody
+from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, workflow_body
+from fofoca_cli import job_body
+from fofoca_cli.options.service_file import long_options, option_value
+from fofoca_cli.support import connect
+from fofoca_cli.support.exit_codes import CommandError
+from node.base.errors import ApiProblem, InvalidValue
+from node.base.notation.toml_files import read_toml
+from node.config.section import unknown_key
+from scheduler.text_encoding import BadText
+
+FILE_BYTES_MAX = 8 << 20
+
+
+def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = None) -> NamedJobsDocument:
+    """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
+
+    Relative paths in a step start at the file's directory. `rerun` is a job of the earlier run to correct.
+    """
+    try:
+        steps = parse_workflow(read_toml(path, FILE_BYTES_MAX))
+    except OSError as error:
+        raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
+    except (BadText, WorkflowError) as error:
+        raise CommandError(f"{path}: {error}") from None
+    agents = connect.agents()
+    directory = Path(path).parent
+    with contextlib.chdir(directory):
+        jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
+    body = job_body.with_uploads(dict(workflow_body(steps, jobs)), directory, sync=given["sync"])
+    if any(step.pip for step in steps.values()):
+        body = _with_packages(path, body, steps)
+    if not all(job.get("image") for job in jobs.values()):
+        body = job_body.with_submitter(body, directory)
+    strict = 1 if given["strict"] else None
+
+    def send(sent: dict[str, Any]) -> NamedJobsDocument:
+        if rerun is not None:
+            return agents.rerun_job(rerun, correction_body(sent)).json()
+        return agents.submit_workflow(cast("WorkflowBody", sent), strict=strict).json()
+
+    if strict and rerun is not None:
+        raise click.UsageError("--rerun cannot be combined with --strict.")
+    try:
+        return job_body.send(send, body)
+    except ApiProblem as problem:
+        if rerun is not None and problem.document.get("field") == "workflow":
+            raise CommandError(f"Cannot use --rerun until the home node of job {rerun} has been upgraded.") from None
+        if "field" not in problem.document:
+            raise
+        raise CommandError(f"{path}: {problem}") from None
+
+
+def _with_packages(path: str, body: dict[str, Any], steps: Mapping[str, Step]) -> dict[str, Any]:
+    from fofoca.client import run_blocking
+    from fofoca.failover import Failover
+    from fofoca.operations import Operations
+    from fofoca.workflow_submission import with_step_packages
+
+    operations = Operations(Failover(connect.agents()))
+    try:
+        return run_blocking(operations.cluster, with_step_packages(operations, body, steps, Path(path).parent))
+    except WorkflowError as error:
+        raise CommandError(f"{path}: {error}") from None
+
+
+def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
+    context = click.get_current_context()
+    values = dict(given)
+    allowed = given.keys() - {"strict", "export", "name", "sync"}
+    options = {name: option for name, option in long_options(context.command).items() if option.name in allowed}
+    try:
+        for key, value in step.options.items():
+            if key == "sync":
+                raise CommandError(f"{location}: 'sync' applies to all steps. Remove it, and submit with --sync.")
+            if key not in options:
+                valid_keys = ["command", "needs", "pip", "artifacts", *options]
+                raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, valid_keys)}")
+            option = options[key]
+            values[option.name or ""] = option.type_cast_value(context, option_value(location, key, value, option))
+        job_body.reject_empty_values(context, values)
+        body = job_body.body_of(step.command, values)
+    except click.BadParameter as error:
+        raise CommandError(f"{location}: {error.format_message()}") from None
+    except InvalidValue as error:
+        raise CommandError(f"{location}: {error}") from None
+    if not step.command and not body.get("image"):
+        raise CommandError(f"{location} has no command. Add `command`, or an `image` that has a default command.")
+    return body

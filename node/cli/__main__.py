@@ -1,5 +1,0 @@
-"""Make `python -m node.cli` equivalent to `fofoca`."""
-
-from node.cli import main
-
-main()

@@ -1,1 +1,0 @@
-"""The released import path of the Slurm commands, which are in `node.slurm.commands`."""
