@@ -7,6 +7,7 @@ defines how a request is sent. This module imports nothing slow, because every c
 from abc import abstractmethod
 from collections.abc import Mapping
 from typing import Any, NamedTuple
+lazy from urllib.parse import quote
 
 QueryValue = str | int | float | None
 JobSelector = int | str
@@ -30,8 +31,6 @@ def quoted(text: str, safe: str = "") -> str:
     without_safe_punctuation = text.translate(str.maketrans("", "", f"._-~{safe}"))
     if text.isascii() and without_safe_punctuation.isalnum():
         return text
-    from urllib.parse import quote  # Importing it takes longer than a request.
-
     return quote(text, safe=safe)
 
 

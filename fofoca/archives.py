@@ -17,16 +17,17 @@ from dataclasses import dataclass
 from functools import partial
 from itertools import chain
 from pathlib import Path, PurePath, PurePosixPath
-from typing import IO, TYPE_CHECKING, NamedTuple
+from typing import IO, NamedTuple
+lazy import tarfile
+lazy import tempfile
 
 from fofoca.errors import ClientError
 from fofoca.local_system import file_status, linux_path, set_mode
 from fofoca.sync_manifest import MANIFEST, REPORT, link_target, permissions
-
-if TYPE_CHECKING:
-    # The tar modules are imported on first use, because every agent loads this module and few handle archives.
-    from fofoca.result_names import ResultNames
-    from fofoca.tar.members import ArchiveMember
+lazy from fofoca.result_names import ResultNames
+lazy from fofoca.tar.extraction import create, temporary_beside
+lazy from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
+lazy from fofoca.tar.reader import TarReader
 
 CHUNK_BYTES = 1 << 20
 NEVER_UNIX_S = 253_370_764_800.0
@@ -92,8 +93,6 @@ def pack_entries(entries: Mapping[str, Entry]) -> Archive:
 
 def pack_labelled(entries: Iterable[tuple[str, Entry]], label: str) -> Iterator[bytes]:
     """Yield an archive of exact entries. The label changes the digest, but not the extracted files."""
-    import tarfile
-
     return _chunks(entries, exact=True, last=[_header(".", tarfile.DIRTYPE, 0o755, link=label)])
 
 
@@ -252,8 +251,6 @@ def _entries(
 
 
 def _pieces(name: str, entry: Entry, exact: bool) -> Iterator[bytes]:
-    import tarfile
-
     path, status, link = entry
     if link:
         yield _header(name, tarfile.SYMTYPE, 0o777, link=link)
@@ -275,8 +272,6 @@ def _pieces(name: str, entry: Entry, exact: bool) -> Iterator[bytes]:
 
 
 def _memory_entry(name: str, content: bytes | memoryview) -> Iterator[bytes]:
-    import tarfile
-
     yield _header(name, tarfile.REGTYPE, 0o644, len(content))
     yield from (bytes(content[start : start + CHUNK_BYTES]) for start in range(0, len(content), CHUNK_BYTES))
     yield _padding(len(content))
@@ -285,8 +280,6 @@ def _memory_entry(name: str, content: bytes | memoryview) -> Iterator[bytes]:
 def _header(
     name: str, kind: bytes, mode: int, size_bytes: int = 0, link: str = "", exact: os.stat_result | None = None
 ) -> bytes:
-    import tarfile
-
     entry = tarfile.TarInfo(name)
     entry.type = kind
     entry.mode = mode
@@ -331,8 +324,6 @@ class _ChunkReader:
 @contextmanager
 def _members(chunks: Iterable[bytes], digest: str) -> Iterator[Iterator[tuple[str, ArchiveMember]]]:
     """Provide the name and member of each entry of an archive, and verify the digest after the last one."""
-    from fofoca.tar.members import EntryKind, TarError, format_name
-    from fofoca.tar.reader import TarReader
 
     def members() -> Iterator[tuple[str, ArchiveMember]]:
         source = _ChunkReader(chunks)
@@ -353,16 +344,12 @@ def _members(chunks: Iterable[bytes], digest: str) -> Iterator[Iterator[tuple[st
 
 def read_files(chunks: Iterable[bytes], digest: str = "") -> dict[str, bytes]:
     """Return the content of an archive's regular files by path. Raises ArchiveError if the archive is damaged."""
-    from fofoca.tar.members import EntryKind
-
     with _members(chunks, digest) as members:
         return {name: b"".join(member.content) for name, member in members if member.kind is EntryKind.FILE}
 
 
 def spool(chunks: Iterable[bytes]) -> IO[bytes]:
     """Return a temporary file with this content. It is in memory only if it is small. The caller closes it."""
-    import tempfile
-
     file = tempfile.SpooledTemporaryFile(CHUNK_BYTES)  # noqa: SIM115
     try:
         for chunk in chunks:
@@ -427,8 +414,6 @@ def extract(
 
     Raises ArchiveError if the archive is unsafe or does not match `digest`, and OSError if a file cannot be written.
     """
-    from fofoca.tar.members import EntryKind
-
     root = Path(directory)
     names = []
     directories = []
@@ -487,8 +472,6 @@ def _make_directories(path: Path, parts: Sequence[str], owner: tuple[int, int] |
 
 
 def _write_entry(path: Path, member: ArchiveMember, owner: tuple[int, int] | None) -> None:
-    from fofoca.tar.extraction import create, temporary_beside
-
     mode = 0o777 if member.mode & stat.S_IXUSR else 0o666
     with temporary_beside(str(path)) as temporary:
         create(member, temporary, mode=mode)

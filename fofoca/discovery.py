@@ -3,6 +3,7 @@
 import os
 from collections.abc import Callable
 from typing import Any, NamedTuple
+lazy import tomllib
 
 from fofoca.errors import ClientError
 from fofoca.local_lab import LabAccess
@@ -40,8 +41,6 @@ class Selection(NamedTuple):
 
 
 def _read_toml(path: str) -> dict[str, Any]:
-    import tomllib
-
     with open(path, encoding="utf-8-sig") as file:
         return tomllib.loads(file.read())
 

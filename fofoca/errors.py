@@ -24,12 +24,10 @@ ClientError
 """
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from pathlib import Path
 
 from fofoca.redaction import shorten
-
-if TYPE_CHECKING:
-    from pathlib import Path
 
 OUTCOME_UNKNOWN = "outcome-unknown"
 

@@ -7,7 +7,8 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
+lazy import shutil
 
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
 from fofoca.documents import JobDocument
@@ -18,9 +19,9 @@ from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
-
-if TYPE_CHECKING:
-    from fofoca.sync_cache import SyncCache
+lazy from fofoca.result_names import ResultNames
+lazy from fofoca.sync_cache import SyncCache
+lazy from fofoca.sync_results import merge_results
 
 STALL_TIMEOUT_S = 120.0
 COPY_BYTES_PER_S_MIN = 1 << 20
@@ -116,9 +117,6 @@ def download(
     (see `merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written. Raises
     IncompleteResults afterwards if there are `dangers`, or if the directory differs from that of a local run.
     """
-    from fofoca.result_names import ResultNames
-    from fofoca.sync_results import merge_results
-
     job, digests, checkpoints, is_stopping = _stored_artifacts(agents, job_id)
     text = f"Cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later."
     dangers = [*dangers, *([Danger(MISSING_RESULTS, text)] if is_stopping else [])]
@@ -176,10 +174,6 @@ def download(
 @contextmanager
 def _staging(directory: Path) -> Iterator[tuple[SyncCache, Path]]:
     """Lock a directory of `--sync`, and provide its record and an empty subdirectory."""
-    import shutil
-
-    from fofoca.sync_cache import SyncCache
-
     directory.mkdir(parents=True, exist_ok=True)
     with SyncCache.locked(directory.resolve()) as known:
         staging = directory / known.staging_name
@@ -193,8 +187,6 @@ def _staging(directory: Path) -> Iterator[tuple[SyncCache, Path]]:
 
 def _settle(job: JobDocument, directory: Path) -> None:
     """Record that a job's results have arrived. If the user has chosen another directory, they stay only there."""
-    from fofoca.sync_cache import SyncCache
-
     for root in () if job["state"] in ("pending", "running") else {directory.resolve(), Path.cwd()}:
         with SyncCache.locked(root) as known:
             known.settle(job["id"], job["asked"].get("sync_manifest", ""))

@@ -12,6 +12,7 @@ from datetime import datetime
 from itertools import groupby
 from pathlib import PurePath
 from typing import Any
+lazy from difflib import get_close_matches
 
 from fofoca import content_syntax, job_syntax, limit_syntax, value_syntax
 from fofoca.errors import InvalidArgument
@@ -91,8 +92,6 @@ def merged(base: Mapping[str, Any], changes: Mapping[str, Any]) -> dict[str, Any
 def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     row = FIELDS.get(ALIASES.get(keyword, keyword))
     if row is None:
-        from difflib import get_close_matches
-
         suggestions = get_close_matches(keyword, [*FIELDS, *ALIASES, "gpus"], 1)
         hint = f"Did you mean {suggestions[0]}?" if suggestions else "See help(fofoca.JobOptions)."
         raise InvalidArgument("option", keyword, f"There is no such job option. {hint}")

@@ -6,6 +6,8 @@ from typing import Any
 
 from fofoca import local_system
 from fofoca.errors import InvalidArgument
+lazy from fofoca.command_words import as_argument
+lazy from fofoca.quantities import parse_duration
 
 JobParser = Callable[[str, str], tuple[int, Sequence[tuple[int, int]]]]
 """Parses a job reference, given the option's name, into the job ID and ranges of task indices."""
@@ -103,8 +105,6 @@ def _dependency(kind: str, target: str, text: str, unit: str, parse_job: JobPars
         first_index, _ = elements[0]
         dependency["task"] = first_index
     if delay:
-        from fofoca.quantities import parse_duration  # rarely needed and slow to import
-
         if delay.isdecimal():
             delay += unit
         dependency["delay_s"] = parse_duration(delay, "dependency")
@@ -124,8 +124,6 @@ def parse_warning(text: str | None, parse_signal: Callable[[str], str] = normali
     prefix, colon, rest = text.rpartition(":")
     if colon and prefix != "B":
         raise InvalidArgument("signal", text, "Use NAME@TIME or B:NAME@TIME, such as USR1@60.")
-    from fofoca.quantities import parse_duration
-
     name, _, time = rest.partition("@")
     warning = {"warn_signal": parse_signal(name), "warn_s": parse_duration(time or WARN_DEFAULT, "signal")}
     return {**warning, "warn_alone": True} if colon else warning
@@ -167,8 +165,6 @@ def apply_implied_options(body: dict[str, Any]) -> None:
 
 
 def _convert_paths(body: dict[str, Any]) -> None:
-    from fofoca.command_words import as_argument
-
     for words in (body.get("argv", []), body.get("arguments", []), *body.get("rows", {}).get("values", ())):
         words[:] = map(as_argument, words)
     if artifacts := body.get("files", {}).get("artifacts"):

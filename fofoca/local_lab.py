@@ -5,6 +5,7 @@ import os
 import re
 from pathlib import Path
 from typing import NamedTuple
+lazy import tempfile
 
 from fofoca.errors import InvalidArgument
 from fofoca.local_system import IS_LINUX, user_id
@@ -39,8 +40,6 @@ def user_directory(resource_name: str) -> Path:
     directory = Path(os.environ.get("XDG_CACHE_HOME") or Path("~/.cache").expanduser()) / resource_name
     if len(os.fsencode(directory / LONGEST_SOCKET)) > SOCKET_PATH_BYTES_MAX:
         # The path of a Unix socket is limited in length, and a home directory's path may be too long.
-        import tempfile  # imported lazily, because every command loads this module
-
         return Path(tempfile.gettempdir()) / f"{resource_name}-{user_id()}"
     return directory
 

@@ -11,10 +11,22 @@ import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from itertools import pairwise
-from typing import TYPE_CHECKING
+lazy import _winapi
+lazy import ctypes
+lazy import fcntl
+lazy import glob
+lazy import msvcrt
+lazy import pwd
+lazy import select
+lazy import shutil
+lazy import signal
+lazy import subprocess
+lazy import termios
+lazy import threading
+lazy import tty
+lazy from _socket import socket
 
-if TYPE_CHECKING:
-    from _socket import socket
+lazy from fofoca.errors import ClientError
 
 IS_LINUX = sys.platform == "linux"
 IS_WINDOWS = sys.platform == "win32"
@@ -38,8 +50,6 @@ def is_in_private_directory(path: str) -> bool:
 
 def require_linux(action: str, *, or_macos: bool = False) -> None:
     """Raise ClientError on another system. The layer test lets the code after this call use Linux's own functions."""
-    from fofoca.errors import ClientError
-
     if IS_WINDOWS or not (IS_LINUX or or_macos):
         system = "Windows" if IS_WINDOWS else "macOS"
         raise ClientError(f"{action} does not work on {system}. Run it on a Linux host.")
@@ -56,8 +66,6 @@ def user_name() -> str:
     if sys.platform == "win32":
         return os.environ.get("USERNAME", "")
     else:
-        import pwd
-
         return pwd.getpwuid(os.getuid()).pw_name
 
 
@@ -82,15 +90,10 @@ def exportable(variables: Mapping[str, str]) -> dict[str, str]:
 
 def known_signals(*names: str) -> dict[int, str]:
     """Return those of these signals that the system has, by their numbers."""
-    import signal
-
     return {getattr(signal, f"SIG{name}"): name for name in names if hasattr(signal, f"SIG{name}")}
 
 
 def signal_main_thread(number: int) -> None:
-    import signal
-    import threading
-
     if sys.platform == "win32":
         signal.raise_signal(number)
     else:
@@ -173,16 +176,12 @@ def is_locked(path: str | os.PathLike[str]) -> bool:
 def lock_file(descriptor: int) -> None:
     """Wait for an exclusive lock on a file, which lasts until the descriptor is closed. Raises OSError."""
     if sys.platform == "win32":
-        import msvcrt
-
         while True:
             with suppress(PermissionError):
                 msvcrt.locking(descriptor, msvcrt.LK_NBLCK, 1)
                 return
             time.sleep(0.1)
     else:
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_EX)
 
 
@@ -191,10 +190,6 @@ def open_files() -> dict[str, bool]:
 
     The result is empty on Windows, where such files are locked.
     """
-    import glob
-    import shutil
-    import subprocess
-
     paths: dict[str, bool] = {}
     if IS_LINUX:
         for link in glob.iglob("/proc/[0-9]*/fd/*"):
@@ -230,8 +225,6 @@ def read_some(descriptor: int, size: int) -> bytes:
         try:
             return os.read(descriptor, size)
         except BlockingIOError:
-            import select
-
             select.select([descriptor], [], [])
 
 
@@ -243,8 +236,6 @@ def write_some(descriptor: int, data: memoryview) -> int:
     try:
         return os.write(descriptor, data)
     except BlockingIOError:
-        import select
-
         select.select([], [descriptor], [])
         return 0
 
@@ -252,8 +243,6 @@ def write_some(descriptor: int, data: memoryview) -> int:
 def enlarge_pipe(descriptor: int, size_bytes: int) -> None:
     """Let one read return more data, if the descriptor is a pipe and the kernel allows it."""
     if sys.platform == "linux":
-        import fcntl
-
         with suppress(OSError):
             fcntl.fcntl(descriptor, fcntl.F_SETPIPE_SZ, size_bytes)
 
@@ -269,8 +258,6 @@ def may_have_data(descriptor: int) -> bool:
         return True
     if stat.S_ISREG(status.st_mode):  # The files of /proc have no size.
         return bool(os.pread(descriptor, 1, os.lseek(descriptor, 0, os.SEEK_CUR)))
-    import select
-
     is_readable = bool(select.select([descriptor], [], [], 0)[0])
     return not is_readable or has_unread_data(descriptor)
 
@@ -281,14 +268,8 @@ def has_unread_data(descriptor: int) -> bool:
     if not (stat.S_ISFIFO(status.st_mode) or stat.S_ISSOCK(status.st_mode)):
         return stat.S_ISREG(status.st_mode) and os.lseek(descriptor, 0, os.SEEK_CUR) < status.st_size
     if sys.platform == "win32":
-        import _winapi
-        import msvcrt
-
         return bool(_winapi.PeekNamedPipe(msvcrt.get_osfhandle(descriptor))[0])
     else:
-        import fcntl
-        import termios
-
         return any(fcntl.ioctl(descriptor, termios.FIONREAD, bytes(4)))
 
 
@@ -314,9 +295,6 @@ def single_keys(terminal: int, *, with_ctrl_c: bool) -> Iterator[None]:
         finally:
             _set_console_mode(terminal, keep=0, add=mode)
     else:
-        import termios
-        import tty
-
         attributes = termios.tcgetattr(terminal)
         set_mode = tty.setraw if with_ctrl_c else tty.setcbreak
         set_mode(terminal, termios.TCSANOW)  # The default would discard what was typed ahead.
@@ -330,13 +308,9 @@ def single_keys(terminal: int, *, with_ctrl_c: bool) -> Iterator[None]:
 def read_keys(terminal: int, timeout_s: float) -> bytes | None:
     """Return the next keys, b"" if the terminal was closed, or None after the timeout."""
     if sys.platform == "win32":
-        import msvcrt
-
         time.sleep(0 if msvcrt.kbhit() else timeout_s)
         return msvcrt.getch() if msvcrt.kbhit() else None
     else:
-        import select
-
         readable, _, _ = select.select([terminal], [], [], timeout_s)
         return os.read(terminal, 1024) if readable else None
 
@@ -345,9 +319,6 @@ if sys.platform == "win32":
 
     def _set_console_mode(descriptor: int, *, keep: int, add: int) -> int:
         """Change the flags of a console, and return the previous ones. Other streams stay unchanged."""
-        import ctypes
-        import msvcrt
-
         handle = ctypes.c_void_p(msvcrt.get_osfhandle(descriptor))
         mode = ctypes.c_uint32()
         if ctypes.windll.kernel32.GetConsoleMode(handle, ctypes.byref(mode)):

@@ -2,6 +2,7 @@
 
 import os
 import sys
+lazy from getpass import getpass
 
 from fofoca.client import run_blocking
 from fofoca.errors import ClientError
@@ -36,8 +37,6 @@ def log_in(url: str, name: str | None, ca_file: str | None, default_ca_file: str
 
 
 def _read_token() -> str:
-    from getpass import getpass
-
     try:
         token = os.environ.get("FOFOCA_TOKEN", "")
         if not token:

@@ -3,6 +3,7 @@
 import json
 import os
 from typing import NamedTuple
+lazy import tempfile
 
 from fofoca.errors import ClientError, InvalidArgument
 
@@ -56,8 +57,6 @@ def read_logins() -> Logins:
 
 def write_logins(logins: Logins) -> None:
     """Replace the file atomically with one that only its owner can read. Raises ClientError on failure."""
-    import tempfile
-
     path = config_path("clusters.json")
     raw = {"current": logins.current, "clusters": {name: login._asdict() for name, login in logins.clusters.items()}}
     try:

@@ -8,6 +8,8 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 from urllib.parse import unquote
+lazy import tomllib
+lazy from importlib import metadata
 
 from fofoca.errors import InvalidArgument
 
@@ -39,8 +41,6 @@ class Requirements:
 
     def with_installed_versions(self) -> Requirements:
         """Prefer this process's versions of the packages and their dependencies, so that pickles match."""
-        from importlib import metadata
-
         versions: dict[str, str] = {}
         pending = []
         for line in self.lines:
@@ -152,8 +152,6 @@ def _decode(path: Path, content: bytes) -> str:
 
 
 def _dependencies(path: Path, text: str) -> list[str]:
-    import tomllib
-
     try:
         document = tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:

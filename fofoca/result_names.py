@@ -9,6 +9,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
+lazy import tempfile
 
 from fofoca import local_system
 from fofoca.sync_manifest import abbreviate, parents_of
@@ -118,8 +119,6 @@ class ResultNames:
 
     def _are_equal(self, parent: str, first: str, second: str) -> bool:
         """Test the file system, because Linux can mount one that ignores case, and macOS one that does not."""
-        import tempfile
-
         path = self._directory / parent
         nearest = next(directory for directory in (path, *path.parents) if directory.is_dir())
         with tempfile.TemporaryDirectory(prefix=".fofoca-", dir=nearest) as trial:

@@ -2,16 +2,18 @@
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from fnmatch import fnmatchcase
 
 from fofoca.discovery import IN_LAB
 from fofoca.errors import ApiProblem, ClientError
 from fofoca.local_system import current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
 from fofoca.warning_kinds import as_advice
-
-if TYPE_CHECKING:  # Most submissions transfer no files, and need not import that code.
-    from fofoca.files import Progress, Warn
+lazy from fofoca.archives import upload_name
+lazy from fofoca.command_words import named_paths, program_file, programs
+lazy from fofoca.files import Progress, Warn, upload
+lazy from fofoca.sync import with_directory
 
 LINE_BYTES_MAX = 4096
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
@@ -72,8 +74,6 @@ def amended(
     """Return the body to submit after a refusal for which `can_amend` is true."""
     if problem.code != "sync-required":
         return {name: value for name, value in body.items() if name != "submitter"}
-    from fofoca.sync import with_directory
-
     jobs = jobs_of(body)
     needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not _has_files(job)]
     directory = body["submitter"]["directory"]
@@ -92,11 +92,6 @@ def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], wa
 
     Any other local file that it names can be an output, so that only causes a warning.
     """
-    from fnmatch import fnmatchcase
-
-    from fofoca.archives import upload_name
-    from fofoca.command_words import named_paths, program_file
-
     files = job.get("files", {})
     if job.get("image") or "script" in job or files.get("inputs") or not (job.get("argv") and _has_files(job)):
         return False
@@ -116,8 +111,6 @@ def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], wa
 
 def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str]) -> None:
     """Refuse a local script with Windows line endings. A shell would make them part of words, such as file names."""
-    from fofoca.command_words import named_paths, programs
-
     scripts = [program for program in programs(command) if "/" in program] if command else []
     for script in named_paths(scripts, directory):
         path = os.path.join(directory, script)
@@ -141,16 +134,12 @@ def with_uploads(
     sync: bool = False,
 ) -> dict[str, Any]:
     """Upload the local paths of a job or workflow, and with `sync` all of `directory`. Return the body with digests."""
-    from fofoca.files import upload
-
     jobs = jobs_of(body)
     for job in jobs:
         if sync or job.get("files", {}).get("uploads"):
             _check_line_endings(job.get("argv", ()), directory)
     is_automatic = not sync and _lacks_program(body, directory, warn)
     if sync or is_automatic:
-        from fofoca.sync import with_directory
-
         return with_jobs(body, with_directory(agents, jobs, directory, warn, progress, is_automatic=is_automatic))
     paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
     digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))

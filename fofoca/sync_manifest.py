@@ -10,6 +10,7 @@ import posixpath
 import stat
 from collections.abc import Iterator, Sequence
 from pathlib import Path, PurePosixPath
+lazy import hashlib
 
 from fofoca.local_system import IS_WINDOWS, file_status, linux_path
 
@@ -99,8 +100,6 @@ def stamp(status: os.stat_result) -> str:
 
 def checksum(path: Path, size_bytes: int) -> str:
     """Return the hash of the start of a file, which can grow meanwhile."""
-    import hashlib  # Every submission loads this module, and few compare files.
-
     digest = hashlib.sha256()
     with path.open("rb") as file:
         while chunk := file.read(min(size_bytes, _CHUNK_BYTES)):
@@ -137,8 +136,6 @@ def content_of(value: str) -> str:
 
 def content_of_bytes(content: bytes) -> str:
     """Return `content_of` for a file with this content that is not executable."""
-    import hashlib
-
     return f"f:{len(content)}:0:{hashlib.sha256(content).hexdigest()[:32]}"
 
 

@@ -4,7 +4,7 @@ Start reading at `grammar.py`, which has the table of commands. The commands are
 only when it is used. `output.py` prints tables and JSON, and `error_handling.py` converts errors into a message and an
 exit code. `quick.py` runs the most frequently polled commands without loading click.
 
-Commands must start quickly. Import heavy modules (rich, trio, the agent) inside the functions that need them.
+Commands must start quickly. Import heavy modules, such as rich, trio and the agent, with `lazy import`.
 """
 
 import atexit
@@ -15,6 +15,10 @@ from typing import NoReturn
 
 from fofoca.local_system import IS_LINUX
 from fofoca_cli.support import repeated_commands
+lazy from fofoca_cli import error_handling
+lazy from fofoca_cli.program import run
+lazy from fofoca_cli.quick import find_quick_command
+lazy from node.host.running_release import retain_modules
 
 SHORT_COMMANDS = (
     "cancel", "create", "explain", "history", "hold", "jobs", "ls", "ps", "queue", "release", "rm", "show", "status",
@@ -60,17 +64,9 @@ def _import_and_run(args: list[str]) -> NoReturn:
     if not _is_short(args):
         repeated_commands.require_own_process()
     if IS_LINUX:
-        from node.host.running_release import retain_modules
-
         retain_modules()
     atexit.register(gc.freeze)  # The collections at exit would take a tenth of a short command's time.
-    from fofoca_cli.quick import find_quick_command
-
     quick = None if "_FOFOCA_COMPLETE" in os.environ else find_quick_command(args)
     if quick is not None:
-        from fofoca_cli import error_handling
-
         error_handling.run(args, quick)
-    from fofoca_cli.program import run
-
     run()

@@ -3,7 +3,7 @@
 import re
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 from click.shell_completion import CompletionItem
@@ -19,9 +19,7 @@ from node.base.notation.task_ranges import format_ranges, parse_job
 from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
 from scheduler.model.released_reasons import is_unknown_field
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 JOB_ID_MAX = 2**63 - 1
 

@@ -5,6 +5,8 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 from unicodedata import east_asian_width
 
+lazy import click
+
 from fofoca_cli import output
 from node.base.plain_text import printable
 
@@ -23,8 +25,6 @@ All columns with that heading are affected.
 
 def wide_option(command: Any) -> Any:
     """Add --wide to a command."""
-    import click
-
     return click.option("--wide", is_flag=True, help="Do not shorten tables to fit the terminal.")(command)
 
 

@@ -5,6 +5,7 @@ import os
 import sys
 from collections.abc import Callable, Sequence
 from typing import NoReturn
+lazy import traceback
 
 from fofoca.local_system import is_closed_pipe, prepare_streams
 from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
@@ -86,8 +87,6 @@ def _exit_code(error: NodeError | ClientError) -> int:
 
 def _report_policy_error(error: Exception) -> int:
     """Print the traceback of the user's own code, which its author needs."""
-    import traceback  # rarely needed
-
     lines = "".join(traceback.format_exception(error.__cause__ or error)).splitlines()
     return report_error(str(error), exit_codes.BAD_INPUT, lines)
 

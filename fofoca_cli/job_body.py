@@ -30,6 +30,18 @@ from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS
 from scheduler.text_encoding import SAMPLE_BYTES
+lazy from fofoca.client import run_blocking
+lazy from fofoca.environments import with_packages
+lazy from fofoca.failover import Failover
+lazy from fofoca.operations import Operations
+lazy from fofoca.sync import inherited_inputs
+lazy from fofoca_cli.command_mistakes import check_program, missing_image
+lazy from fofoca_cli.options.rows import check_options
+lazy from fofoca_cli.options.script import script_body
+lazy from fofoca_cli.progress import transfer_progress
+lazy from fofoca_cli.slurm.options.directives import is_script
+lazy from fofoca_cli.slurm.options.request import environment as exported
+lazy from scheduler.model.risk import Risk, RiskCode
 
 ENVIRONMENT = "environment"
 """The value form shared by the options that together set the environment variables."""
@@ -83,8 +95,6 @@ def _require_results_of_dependencies(body: dict[str, Any], job_id: int) -> None:
 
     Only the response to the submission shows whether the job gets a copy too.
     """
-    from fofoca.sync import inherited_inputs
-
     with ExitStack() as cleanup:
         cleanup.callback(_cancel, job_id)
         inherited_inputs(connect.agents(), body, Path.cwd(), can_inherit=False)
@@ -104,8 +114,6 @@ def with_submitter(body: dict[str, Any], directory: Path, export: str | None = N
     if "text" in body.get("script", {}):
         env = {}  # A script's body already has its variables.
     elif export:
-        from fofoca_cli.slurm.options.request import environment as exported
-
         env = exported(export, os.environ)
     body = submitter.with_submitter(body, directory, env)
     if click.get_current_context().params.get("wait"):
@@ -120,8 +128,6 @@ def send[Response](request: Callable[[dict[str, Any]], Response], body: dict[str
     except ApiProblem as problem:
         if not submitter.can_amend(body, problem):
             raise
-        from fofoca_cli.progress import transfer_progress
-
         with transfer_progress("uploading") as progress:
             body = submitter.amended(connect.agents(), body, problem, print_warning, progress)
         response = send_with_sizing(request, body)
@@ -137,11 +143,6 @@ def is_synced() -> bool:
 
 def _with_packages(body: dict[str, Any], pip: tuple[str, ...]) -> dict[str, Any]:
     """Build the environment of --pip, and return the body of a job that uses it."""
-    from fofoca.client import run_blocking
-    from fofoca.environments import with_packages
-    from fofoca.failover import Failover
-    from fofoca.operations import Operations
-
     operations = Operations(Failover(connect.agents()))
     return run_blocking(operations.cluster, with_packages(operations, body, pip))
 
@@ -151,8 +152,6 @@ def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[s
     files = [job.get("files", {}) for job in submitter.jobs_of(body)]
     if not sync and not any(part.get("uploads") or part.get("artifacts") for part in files):
         return body
-    from fofoca_cli.progress import transfer_progress
-
     with transfer_progress("uploading") as progress:
         return submitter.with_uploads(connect.agents(), body, directory, print_warning, progress, sync=sync)
 
@@ -174,8 +173,6 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
         is_local = body.keys().isdisjoint(("image", "files", "script", "queueing", "rows"))
         is_assignment = "argv" in body and re.fullmatch(r"[A-Za-z_]\w*=[^/]*", command[0])
         if is_assignment or (is_local and not context.meta.get(DASHES, True)):
-            from fofoca_cli.command_mistakes import check_program
-
             check_program(command)
     else:
         body = _with_script(file, command[1:], options)
@@ -190,8 +187,6 @@ def _check_shared_output(body: Mapping[str, Any]) -> None:
         return
     for option, path in (("--output", script.get("stdout")), ("--error", script.get("stderr"))):
         if path and not path.startswith("/dev/") and not re.search(r"%\d*[ajJ]", path):
-            from scheduler.model.risk import Risk, RiskCode
-
             remedy = f"To keep each task's output, put %a in the name of {option}."
             TERMINAL.check_risks(Risk(RiskCode.SHARED_OUTPUT, f"All tasks would overwrite {path}.", remedy))
 
@@ -208,8 +203,6 @@ def errors_with_option_names(command: tuple[str, ...] = (), body: Mapping[str, A
         context = click.get_current_context()
         is_about_image = problem.document.get("field") == "image" and problem.document.get("value") in ("", "host")
         if is_about_image and command and body is not None and not context.params["image"]:
-            from fofoca_cli.command_mistakes import missing_image
-
             raise missing_image(command, body) from None
         params = context.command.params
         option_names = {name.removeprefix("--") for parameter in params for name in parameter.opts}
@@ -224,8 +217,6 @@ def _find_script(words: tuple[str, ...]) -> Path | None:
     try:
         if not path.is_file():
             return None
-        from fofoca_cli.slurm.options.directives import is_script
-
         with path.open("rb") as file:
             return path if is_script(file.read(SAMPLE_BYTES)) else None
     except OSError:
@@ -234,8 +225,6 @@ def _find_script(words: tuple[str, ...]) -> Path | None:
 
 def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body built from a script's directives. Command-line options override the directives."""
-    from fofoca_cli.options.script import script_body  # imported lazily: it needs most modules of sbatch
-
     typed = body_of((), options)
     body = script_body(
         file,
@@ -326,8 +315,6 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
     if "rows" in body:
-        from fofoca_cli.options.rows import check_options
-
         check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
         body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}

@@ -4,17 +4,13 @@ import shlex
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fofoca.documents import AskedDocument, JobSummaryDocument
-from fofoca.transport.agents import TRUNCATED_HEADER
+from fofoca.transport.agents import TRUNCATED_HEADER, Agents
 from fofoca_cli import output
 from fofoca_cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, truncate
 from node.base.errors import ApiProblem
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
-
 
 REQUEST_COLUMNS = ("CPU", "MEMORY", "RUNS")
 COMMAND_SHOWN_MAX = 50

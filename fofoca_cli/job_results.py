@@ -12,6 +12,10 @@ from fofoca_cli.support.risk_prompt import print_warning
 from node.base.errors import ClientError
 from node.base.plain_text import printable
 from scheduler.model.formatting import abbreviate_list
+lazy from fofoca import files as transfers
+lazy from fofoca_cli.progress import transfer_progress
+lazy from fofoca_cli.support.waiting import wait_for
+lazy from node.operations.job_outcome import describe_outcome, memory_advice
 
 
 def finish(ids: list[int], directory: str, *, wait: bool) -> None:
@@ -22,9 +26,6 @@ def finish(ids: list[int], directory: str, *, wait: bool) -> None:
             hint = f"To get the results when it has finished, run `fofoca job download {ids[-1]}`."
             print(f"fofoca: The job runs in a copy of the directory. {hint}", file=sys.stderr)
         return
-    from fofoca_cli.support.waiting import wait_for
-    from node.operations.job_outcome import describe_outcome, memory_advice
-
     code = 0
     for job_id in ids:
         finished_job = wait_for(connect.agents(), job_id, None, known=True)
@@ -47,9 +48,6 @@ def finish(ids: list[int], directory: str, *, wait: bool) -> None:
 
 def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None:
     """Merge the results of a finished job with --sync into a directory, and list them on stderr."""
-    from fofoca import files as transfers
-    from fofoca_cli.progress import transfer_progress
-
     try:
         with transfer_progress("downloading") as progress:
             paths = transfers.download(connect.agents(), job_id, directory, progress, print_warning)

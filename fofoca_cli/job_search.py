@@ -2,16 +2,14 @@
 
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fofoca.documents import FoundJobDocument, SearchDocument, WorkflowListDocument
 from fofoca_cli import output
 from fofoca_cli.compact_table import UNLIMITED, print_compact, table_width
 from fofoca_cli.job_list import HEAD, NODES_COLUMN, REDUCTIONS, job_row
 from scheduler.model.spec.queueing import ALL_NODES
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents, ApiResponse
+lazy from fofoca.transport.agents import Agents, ApiResponse
 
 COUNT_MAX = 100_000
 

@@ -6,6 +6,7 @@ from fofoca.documents import ServiceDocument
 from fofoca.local_system import require_linux
 from fofoca_cli.lab import layout
 from fofoca_cli.support import connect
+lazy from fofoca_cli.lab import state
 
 RELAY_TIMEOUT_S = 3.0
 POLL_S = 0.1
@@ -64,8 +65,6 @@ def _node_port(published: str) -> str:
 
 def _wait_for_relay(ports: list[str]) -> dict[str, str]:
     require_linux("A lab")
-    from fofoca_cli.lab import state
-
     deadline_s = time.monotonic() + RELAY_TIMEOUT_S
     while True:
         addresses = state.relayed_ports()

@@ -6,6 +6,10 @@ import time
 from collections.abc import Callable
 from contextlib import nullcontext, redirect_stdout
 
+lazy from rich.console import Console
+lazy from rich.live import Live
+lazy from rich.text import Text
+
 from fofoca.local_system import read_keys, single_keys
 from node.base.plain_text import without_controls
 from node.base.terminal.streams import unfiltered
@@ -16,10 +20,6 @@ FOOTER = "Press q to quit."
 
 def show_until_quit(print_once: Callable[[int, int], None]) -> None:
     """Show the output of `print_once(columns, lines)` every second on the terminal's alternate screen."""
-    from rich.console import Console
-    from rich.live import Live
-    from rich.text import Text
-
     console = Console(file=unfiltered(sys.stdout))
     keyboard = single_keys(sys.stdin.fileno(), with_ctrl_c=False) if sys.stdin.isatty() else nullcontext()
     with keyboard, Live(console=console, screen=True, auto_refresh=False) as live:

@@ -2,15 +2,14 @@
 
 import os
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
+lazy from fofoca_cli.lab import state
+lazy from node.config import agent
+lazy from node.config.agent import AgentConfig
 
 DEFAULT_CONFIG_PATH = Path("/etc/fofoca/agent.toml")
 
@@ -25,8 +24,6 @@ def load_local_config(path: Path | None) -> AgentConfig:
 
     Raises CommandError if there is no readable default file, and InvalidConfig if the file is invalid.
     """
-    from node.config import agent
-
     path = path or find_local_config()
     if path is None:
         raise CommandError(
@@ -38,8 +35,6 @@ def load_local_config(path: Path | None) -> AgentConfig:
 
 def find_local_config() -> Path | None:
     """Return the path of the local agent's configuration file, or None if none is found."""
-    from fofoca_cli.lab import state
-
     if name := os.environ.get(connect.IN_LAB):
         lab = state.load()
         node = lab.node(name) if lab else None

@@ -5,25 +5,22 @@ If no agent responds in time, there are no completions. An error is never printe
 
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 from click.shell_completion import CompletionItem
 
 from node.base.errors import ClientError
-
-if TYPE_CHECKING:
-    from fofoca.documents import JobSummaryDocument
-    from fofoca.transport.agents import Agents, ApiResponse
+lazy from fofoca.documents import JobSummaryDocument
+lazy from fofoca.transport.agents import Agents, ApiResponse
+lazy from fofoca_cli.support import connect
+lazy from fofoca_cli.support.exit_codes import CommandError
 
 SHOWN_MAX = 200
 REQUEST_TIMEOUT_S = 2.0
 
 
 def _fetch[Decoded](request: Callable[[Agents], ApiResponse[Decoded]]) -> Decoded | None:
-    from fofoca_cli.support import connect
-    from fofoca_cli.support.exit_codes import CommandError
-
     with suppress(ClientError, CommandError, ValueError):
         return request(connect.agents()).json()
     return None

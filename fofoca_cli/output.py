@@ -10,6 +10,9 @@ from functools import wraps
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any, Literal, ReadOnly, TextIO, TypedDict
+lazy import textwrap
+
+lazy import click
 
 from fofoca.documents import AmountsDocument
 from fofoca.warning_kinds import as_delay, relayed
@@ -18,7 +21,7 @@ from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.notation.host_lists import compress_hosts
 from node.base.plain_text import printable
 from node.base.terminal.streams import verbatim
-lazy from fofoca.transport.agents import ApiResponse
+lazy from fofoca.transport.agents import HISTORY_HEADER, TRUNCATED_HEADER, ApiResponse
 
 _COLOURS = {
     "succeeded": "32", "alive": "32", "running": "36", "pending": "33", "suspect": "33",
@@ -52,8 +55,6 @@ def json_option(
     """
 
     def declare(command: Callable[..., object]) -> Any:
-        import click
-
         @wraps(command)
         def run(*, as_json: bool, **options: Any) -> None:
             result = command(**options)
@@ -128,8 +129,6 @@ def _fit_widths(widths: list[int], columns: int) -> list[int]:
 def _wrap(text: str, width: int) -> list[str]:
     if len(text) <= width:
         return [text]
-    import textwrap
-
     return textwrap.wrap(text, width) or [""]
 
 
@@ -216,8 +215,6 @@ def atomic_writer(
 
 def print_history_notes(headers: Mapping[str, str], advice: str = "") -> None:
     """Print which jobs a response lacks. `advice` tells how to get those that were only too many."""
-    from fofoca.transport.agents import HISTORY_HEADER, TRUNCATED_HEADER
-
     if advice and TRUNCATED_HEADER in headers:
         print(f"fofoca: Older archived jobs are omitted. {advice}", file=sys.stderr)
     elif HISTORY_HEADER in headers:

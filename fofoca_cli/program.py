@@ -11,12 +11,12 @@ import click
 from fofoca_cli import error_handling, suggestions, typed_options
 from fofoca_cli.command_tree import Root
 from fofoca_cli.support import exit_codes
+lazy from fofoca_cli import completion
+lazy from node.base.version import version
 
 
 def _print_version(context: click.Context, _option: click.Parameter, requested: bool) -> None:
     if requested and not context.resilient_parsing:
-        from node.base.version import version
-
         print(f"fofoca {version()}")
         context.exit()
 
@@ -37,8 +37,6 @@ def program() -> None:
 
 def run(arguments: Sequence[str] | None = None) -> NoReturn:
     if "_FOFOCA_COMPLETE" in os.environ:
-        from fofoca_cli import completion
-
         completion.register()
         program.main(prog_name="fofoca")
     args = list(sys.argv[1:] if arguments is None else arguments)

@@ -7,13 +7,15 @@ Only the simplest forms are handled here. All other forms, including `--help` an
 
 import os.path
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+lazy from pathlib import Path
 
 from fofoca.local_system import require_linux
 from fofoca_cli.support.exit_codes import DONE
-
-if TYPE_CHECKING:
-    from fofoca_cli.error_handling import Command
+lazy from fofoca_cli.error_handling import Command
+lazy from fofoca_cli.job_list import print_jobs
+lazy from fofoca_cli.run_agent import run_agent
+lazy from fofoca_cli.support import connect
+lazy from node.base.version import version
 
 
 def find_quick_command(args: Sequence[str]) -> Command | None:
@@ -29,26 +31,17 @@ def find_quick_command(args: Sequence[str]) -> Command | None:
 
 
 def _version(_: list[str]) -> int:
-    from node.base.version import version
-
     print(f"fofoca {version()}")
     return DONE
 
 
 def _jobs(args: list[str]) -> int:
-    from fofoca_cli.job_list import print_jobs
-    from fofoca_cli.support.connect import agents
-
-    print_jobs(agents(), as_json="--json" in args)
+    print_jobs(connect.agents(), as_json="--json" in args)
     return DONE
 
 
 def _agent(args: list[str]) -> int:
     require_linux("`fofoca agent`")
-    from pathlib import Path
-
-    from fofoca_cli.run_agent import run_agent
-
     _, _, config, *first_start_args = args
     first_start = Path(first_start_args[-1]) if first_start_args else None
     run_agent(Path(config), first_start)

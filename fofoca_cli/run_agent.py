@@ -7,15 +7,14 @@ from pathlib import Path
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import IdentityTaken
+lazy from node.agent import restarts
+lazy from node.config import agent as config
+lazy from node.ledger.protocol import LedgerCorrupt
 
 
 def run_agent(path: Path, first_start: Path | None) -> None:
     """Run the agent until SIGTERM. `first_start` is a marker file that exists until the node has started once."""
     gc.disable()  # imports create no garbage, and collection would add 10% to their time
-    from node.agent import restarts
-    from node.config import agent as config
-    from node.ledger.protocol import LedgerCorrupt
-
     gc.enable()
     try:
         restarts.run(config.load(path), first_start)

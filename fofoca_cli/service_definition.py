@@ -4,20 +4,19 @@ import json
 from collections.abc import Iterator, Mapping
 from typing import Any
 
+lazy import msgspec
+
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.toml_files import read_text
 from node.base.plain_text import printable
 from scheduler.text_encoding import BadText
+lazy from scheduler.model.job import JobParts
 
 CIPHERTEXT_SHOWN_MAX = 8
 
 
 def read_definition(path: str) -> dict[str, Any]:
     """Read a file that `fofoca service export` has written. Raises CommandError."""
-    import msgspec  # These slow imports are rarely needed.
-
-    from scheduler.model.job import JobParts
-
     try:
         text = read_text(path)
         body: dict[str, Any] = json.loads(text, object_pairs_hook=_without_duplicates)

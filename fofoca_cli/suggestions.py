@@ -1,6 +1,9 @@
 """Suggest the Fofoca equivalent when a user types a command or option of another tool."""
 
 from collections.abc import Collection, Iterable, Sequence
+lazy from difflib import get_close_matches
+
+lazy from scheduler.model.options import OPTIONS as ROWS
 
 COMMANDS = {
     "list": "fofoca job ls", "get": "fofoca job ls", "describe": "fofoca job show", "delete": "fofoca job cancel",
@@ -52,8 +55,6 @@ def closest(word: str, candidates: Iterable[str]) -> str:
 
     Dashes do not count, because they would make all short names look similar.
     """
-    from difflib import get_close_matches  # slow to import
-
     by_name = {candidate.lstrip("-"): candidate for candidate in candidates}
     name = word.lstrip("-")
     matches = get_close_matches(name, by_name, n=1, cutoff=SIMILARITY_MIN)
@@ -70,8 +71,6 @@ def for_command(args: Sequence[str]) -> str:
 
 def for_option(word: str, available: Collection[str]) -> str:
     """Return the equivalent of an unknown option for a command with the `available` options, or "" if there is none."""
-    from scheduler.model.options import OPTIONS as ROWS  # most commands do not need the table
-
     creates_job = "--export" in available
     if word in JOB_OPTIONS and creates_job:
         return JOB_OPTIONS[word]

@@ -17,6 +17,10 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.toml_files import read_toml
 from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
+lazy from fofoca.client import run_blocking
+lazy from fofoca.failover import Failover
+lazy from fofoca.operations import Operations
+lazy from fofoca.workflow_submission import with_step_packages
 
 FILE_BYTES_MAX = 8 << 20
 
@@ -61,11 +65,6 @@ def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = Non
 
 
 def _with_packages(path: str, body: dict[str, Any], steps: Mapping[str, Step]) -> dict[str, Any]:
-    from fofoca.client import run_blocking
-    from fofoca.failover import Failover
-    from fofoca.operations import Operations
-    from fofoca.workflow_submission import with_step_packages
-
     operations = Operations(Failover(connect.agents()))
     try:
         return run_blocking(operations.cluster, with_step_packages(operations, body, steps, Path(path).parent))

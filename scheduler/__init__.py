@@ -12,19 +12,7 @@ Start with `scheduler.py`, which dispatches every event and message, and with th
 The public names are imported lazily, so that a program which needs one submodule loads only that submodule.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from scheduler.model.config import SchedulerConfig
-    from scheduler.scheduler import Scheduler
-
-_HOMES = {"Scheduler": "scheduler.scheduler", "SchedulerConfig": "scheduler.model.config"}
+lazy from scheduler.model.config import SchedulerConfig
+lazy from scheduler.scheduler import Scheduler
 
 __all__ = ["Scheduler", "SchedulerConfig"]
-
-
-def __getattr__(name: str) -> object:
-    if name not in _HOMES:
-        raise AttributeError(f"module 'scheduler' has no attribute {name!r}")
-    return getattr(import_module(_HOMES[name]), name)

@@ -7,6 +7,8 @@ import codecs
 import re
 from itertools import accumulate
 from typing import Any
+lazy import json
+lazy import tomllib
 
 SAMPLE_BYTES = 512
 DEPTH_MAX = 64
@@ -103,8 +105,6 @@ def decode_text(content: bytes) -> str:
 
 def parse_toml(text: str) -> dict[str, Any]:
     """Parse TOML text. Raises BadText, whose message includes the offending character."""
-    import tomllib
-
     _check_toml_limits(text)
     # Show the offending character, because no-break spaces and typographic quotes look like their ASCII forms.
     try:
@@ -178,8 +178,6 @@ def check_json_depth(document: str | bytes) -> None:
 
 def parse_json(text: str) -> Any:
     """Parse a JSON document. Raises BadText."""
-    import json
-
     check_json_depth(text)
     try:
         return json.loads(text)

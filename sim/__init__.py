@@ -15,72 +15,35 @@ that it uses. Invalid arguments and unreadable files raise `SimulationError`.
 `kernel.py` provides the virtual clock and the seeded random streams, and `network.py` provides the simulated network.
 """
 
-from importlib import import_module
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from sim.errors import BadTrace, BadValue, SimulationError
-    from sim.planning.cluster import Cluster, NodeType, read_cluster, to_cluster
-    from sim.planning.live_snapshot import Live, read_live, write_live
-    from sim.planning.resample import resample_jobs, resample_visits
-    from sim.planning.scenario import Scenario
-    from sim.planning.sizing import size
-    from sim.planning.sweep import grid, sweep
-    from sim.planning.targets import parse_target
-    from sim.planning.what_if import Addition, Changes, Comparison, Future, what_if
-    from sim.purchase.offers import Offer, parse_offer
-    from sim.purchase.planner import plan_purchase
-    from sim.purchase.report import purchase_report
-    from sim.purchase.request import PurchaseRequest, parse_wait_target
-    from sim.purchase.result import PurchasePlan
-    from sim.replay.jobs import Schedule, replay_jobs
-    from sim.replay.nodes import Demand, NodeSpec
-    from sim.replay.outages import Outage, by_rate, read_outages
-    from sim.replay.overcommit import Ratios, overcommit
-    from sim.replay.tasks import Landed, Visit, inflate, place, visit
-    from sim.replay.usage import Model, Series, Step, read_series
-    from sim.replay.workload import Job, Workload, lublin, services
-    from sim.results.measures import Summary, outcomes, summarise, timeline, write_csv
-    from sim.results.report import batch_report, overcommit_report, placement_report
-    from sim.results.validation import validate
-    from sim.traces.batch import read_batch
-    from sim.traces.history import read_tasks
-    from sim.traces.mapping_file import read_mapping
-    from sim.traces.openb import read_nodes, read_pods, read_visits
-    from sim.traces.swf import read_swf, write_swf
-
-_HOMES = {
-    "sim.planning.scenario": ("Scenario",),
-    "sim.purchase.offers": ("Offer", "parse_offer"),
-    "sim.purchase.planner": ("plan_purchase",),
-    "sim.purchase.report": ("purchase_report",),
-    "sim.purchase.request": ("PurchaseRequest", "parse_wait_target"),
-    "sim.purchase.result": ("PurchasePlan",),
-    "sim.results.validation": ("validate",),
-    "sim.planning.cluster": ("Cluster", "NodeType", "read_cluster", "to_cluster"),
-    "sim.errors": ("BadTrace", "BadValue", "SimulationError"),
-    "sim.planning.live_snapshot": ("Live", "read_live", "write_live"),
-    "sim.replay.nodes": ("Demand", "NodeSpec"),
-    "sim.replay.outages": ("Outage", "by_rate", "read_outages"),
-    "sim.replay.overcommit": ("Ratios", "overcommit"),
-    "sim.replay.tasks": ("Landed", "Visit", "inflate", "place", "visit"),
-    "sim.replay.jobs": ("Schedule", "replay_jobs"),
-    "sim.results.report": ("batch_report", "overcommit_report", "placement_report"),
-    "sim.planning.resample": ("resample_jobs", "resample_visits"),
-    "sim.results.measures": ("Summary", "outcomes", "summarise", "timeline", "write_csv"),
-    "sim.planning.sizing": ("size",),
-    "sim.planning.sweep": ("grid", "sweep"),
-    "sim.planning.targets": ("parse_target",),
-    "sim.traces.batch": ("read_batch",),
-    "sim.traces.history": ("read_tasks",),
-    "sim.traces.mapping_file": ("read_mapping",),
-    "sim.traces.openb": ("read_nodes", "read_pods", "read_visits"),
-    "sim.traces.swf": ("read_swf", "write_swf"),
-    "sim.replay.usage": ("Model", "Series", "Step", "read_series"),
-    "sim.planning.what_if": ("Addition", "Changes", "Comparison", "Future", "what_if"),
-    "sim.replay.workload": ("Job", "Workload", "lublin", "services"),
-}
-_HOME_OF = {name: module for module, names in _HOMES.items() for name in names}
+lazy from sim.errors import BadTrace, BadValue, SimulationError
+lazy from sim.planning.cluster import Cluster, NodeType, read_cluster, to_cluster
+lazy from sim.planning.live_snapshot import Live, read_live, write_live
+lazy from sim.planning.resample import resample_jobs, resample_visits
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.sizing import size
+lazy from sim.planning.sweep import grid, sweep
+lazy from sim.planning.targets import parse_target
+lazy from sim.planning.what_if import Addition, Changes, Comparison, Future, what_if
+lazy from sim.purchase.offers import Offer, parse_offer
+lazy from sim.purchase.planner import plan_purchase
+lazy from sim.purchase.report import purchase_report
+lazy from sim.purchase.request import PurchaseRequest, parse_wait_target
+lazy from sim.purchase.result import PurchasePlan
+lazy from sim.replay.jobs import Schedule, replay_jobs
+lazy from sim.replay.nodes import Demand, NodeSpec
+lazy from sim.replay.outages import Outage, by_rate, read_outages
+lazy from sim.replay.overcommit import Ratios, overcommit
+lazy from sim.replay.tasks import Landed, Visit, inflate, place, visit
+lazy from sim.replay.usage import Model, Series, Step, read_series
+lazy from sim.replay.workload import Job, Workload, lublin, services
+lazy from sim.results.measures import Summary, outcomes, summarise, timeline, write_csv
+lazy from sim.results.report import batch_report, overcommit_report, placement_report
+lazy from sim.results.validation import validate
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.history import read_tasks
+lazy from sim.traces.mapping_file import read_mapping
+lazy from sim.traces.openb import read_nodes, read_pods, read_visits
+lazy from sim.traces.swf import read_swf, write_swf
 
 __all__ = [
     "Addition", "BadTrace", "BadValue", "Changes", "Cluster", "Comparison", "Demand", "Future", "Job", "Landed",
@@ -93,9 +56,3 @@ __all__ = [
     "services", "size", "summarise", "sweep", "timeline", "to_cluster", "validate", "visit", "what_if", "write_csv",
     "write_live", "write_swf",
 ]  # fmt: skip
-
-
-def __getattr__(name: str) -> object:
-    if name not in _HOME_OF:
-        raise AttributeError(f"module 'sim' has no attribute {name!r}")
-    return getattr(import_module(_HOME_OF[name]), name)

@@ -14,14 +14,12 @@ from difflib import SequenceMatcher
 from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
+lazy import _csv
 
 from sim.errors import BadTrace
 from sim.text_files import Findings, open_text
 from sim.values import Ambiguous, DayOrder, DecimalComma
-
-if TYPE_CHECKING:
-    import _csv
 
 ROWS_MAX = 10_000_000
 HEADER_LINES_MAX = 100

@@ -12,6 +12,7 @@ import zlib
 from collections.abc import Callable
 from pathlib import Path
 from typing import BinaryIO, NoReturn, TextIO, cast
+lazy import gzip
 
 from scheduler.text_encoding import (
     SAMPLE_BYTES,
@@ -273,8 +274,6 @@ class _Utf8Stream(io.BufferedIOBase):
         self._file = self._source = file
         head = self._peek()
         if detect_archive_format(head) == "gzip":
-            import gzip
-
             self._source = io.BufferedReader(gzip.GzipFile(fileobj=file), BUFFER_BYTES)
             head = self._peek()
         if reason := describe_non_text(head):

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-QUICK = ("cluster/", "fofoca/", "node/", "scheduler/", "sim/", "style/", "end_to_end/test_main_uses.py")
+QUICK = ("cluster/", "fofoca/", "fofoca_cli/", "node/", "scheduler/", "sim/", "style/", "end_to_end/test_main_uses.py")
 """`make test` runs these files, except for those in `LONG` and the tests that `is_long` finds by their markers.
 
 `PARTS` assigns all other tests.
@@ -134,6 +134,7 @@ PARTS = {
     "simulations": ("cluster/", "scheduler/", "sim/", "simulation/", "style/"),
     "real-paths": (
         "fofoca/",
+        "fofoca_cli/",
         "node/",
         "scheduler/schedules/test_schedule_times.py",
         "simulation/contracts/",

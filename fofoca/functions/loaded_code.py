@@ -46,7 +46,8 @@ class Source(NamedTuple):
 
 def loaded_source(module: ModuleType, path: Path, earlier: Source | None) -> Source:
     """Return the source of a module. `earlier` is the previous result, unless the module has been reloaded since."""
-    if type(module.__loader__) is not SourceFileLoader:  # Other loaders, such as pytest's, transform the code.
+    loader: object = module.__spec__ and module.__spec__.loader
+    if type(loader) is not SourceFileLoader:  # Other loaders, such as pytest's, transform the code.
         return earlier or Source(path.read_bytes())
     text = path.read_bytes() if path.exists() else None
     if earlier is None and text is not None and path.stat().st_ctime < _process_start_unix_s():

@@ -39,7 +39,7 @@ _sent_classes: WeakSet[type] = WeakSet()
 
 
 @dataclass(frozen=True, eq=False)
-class Stored[Value_co]:
+class Stored[Value]:
     """A value that `Executor.put` has stored. A call receives the value instead of this handle."""
 
     _name: str
@@ -103,7 +103,7 @@ def small(data: bytes, references: References) -> bytes:
     return dumps(_Indirect(references.add(data)), references=references)
 
 
-def put[Value_co](value: Value_co, references: References) -> Stored[Value_co]:  # type: ignore[misc]
+def put[Value](value: Value, references: References) -> Stored[Value]:
     """Store a value, and return its handle."""
     references.is_put = True
     name = references.add(dumps(value, references=references))

@@ -13,7 +13,10 @@ A connection to another machine always uses TLS, also if its address begins with
 import json
 import socket
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, cast
+from typing import Any, NamedTuple, Protocol, cast
+lazy import ssl
+lazy from http import HTTPStatus
+lazy from urllib.parse import urlsplit
 
 from fofoca.api import READ_TIMEOUT_S, Request, target
 from fofoca.errors import AgentUnreachable, ApiProblem, InvalidArgument, NoAgent, PermissionDenied
@@ -21,11 +24,7 @@ from fofoca.routes import ResponseApi
 from fofoca.transport.http_connection import BadResponse, Connection, Response
 from fofoca.transport.json_body import encode_body
 from fofoca.warning_kinds import WarningText, relayed
-
-if TYPE_CHECKING:
-    import ssl
-
-    from fofoca.transport.verification import Verifier
+lazy from fofoca.transport.verification import Verifier
 
 DEFAULT_PORT = 8642
 CONNECT_TIMEOUT_S = 3.0
@@ -134,8 +133,6 @@ def url_of(text: str) -> str:
 
 def parse_address(text: str) -> AgentAddress:
     """Parse `[http[s]://]HOST[:PORT]` or `unix:///PATH`. Raises InvalidArgument if the address is malformed."""
-    from urllib.parse import urlsplit
-
     parts = urlsplit(url_of(text))
     if parts.scheme == "unix" and parts.path and not parts.netloc:
         return AgentAddress(label=text, socket_path=parts.path)
@@ -239,8 +236,6 @@ class Agents(ResponseApi):
         """Replace a new TCP connection with a verified TLS connection, unless it needs none."""
         if not address.tls and (self._allows_plain_text or is_local(sock.getsockname()[0], sock.getpeername()[0])):
             return sock
-        from fofoca.transport.verification import Verifier
-
         new = Verifier(lambda: _connect_tcp(address), address.host, address.host_field, self._token, self._ca_file)
         return self.verifiers.setdefault(self._key(address), new).secure(sock)
 
@@ -458,8 +453,6 @@ def problem_of(status: int, body: bytes) -> ApiProblem:
 
 
 def _status_phrase(status: int) -> str:
-    from http import HTTPStatus
-
     if status in set(HTTPStatus):
         return HTTPStatus(status).phrase
     return f"HTTP status {status}"

@@ -9,12 +9,9 @@ response comes from an agent. It also works with plain `_socket` sockets.
 
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from typing import TYPE_CHECKING
+lazy from _socket import socket
 
 from fofoca.local_system import receive
-
-if TYPE_CHECKING:
-    from _socket import socket
 
 HEAD_BYTES_MAX = 64 * 1024
 READ_BYTES = 1 << 18

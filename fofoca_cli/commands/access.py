@@ -4,8 +4,10 @@ import os
 import sys
 import time
 from pathlib import Path
+lazy import base64
 
 import click
+lazy import msgspec
 
 from fofoca.documents import KeysDocument, RevokedTokenDocument, TokenDocument
 from fofoca.errors import ClientError
@@ -19,6 +21,10 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import ApiProblem, NodeError
 from node.base.notation.quantities import parse_duration
+lazy from cluster import KeyRing
+lazy from fofoca_cli.lab import layout
+lazy from node.security.keys import create_key, read_keys
+lazy from node.security.tokens import PREFIX, Tokens, id_of
 
 DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 
@@ -49,8 +55,6 @@ def keys() -> None:
 def keys_create(path: Path) -> None:
     """Create a key file that only its owner can read. Copy it to every node and keep it secret."""
     require_linux("`fofoca key create`", or_macos=True)
-    from node.security.keys import create_key
-
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
         create_key(path)
@@ -80,10 +84,6 @@ def keys_add(path: Path | None, new: bool) -> None:
 
 def _first_key(path: Path) -> str:
     require_linux("Reading a key file", or_macos=True)
-    import base64
-
-    from node.security.keys import read_keys
-
     return base64.b64encode(read_keys(path).primary).decode()
 
 
@@ -187,8 +187,6 @@ def token_revoke(ids: tuple[str, ...]) -> None:
 
 def _revoke(text: str, agents: Agents) -> ApiResponse[RevokedTokenDocument]:
     """Revoke a token, given its ID or the token itself. Only the ID appears in the request path."""
-    from node.security.tokens import PREFIX, id_of
-
     if not text.startswith(PREFIX):
         return agents.remove_token(text)
     token_id = id_of(text)
@@ -217,9 +215,6 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     cluster, so that `fofoca token ls` shows it.
     """
     require_linux("`fofoca token create`", or_macos=True)
-    from node.security.keys import read_keys
-    from node.security.tokens import Tokens, id_of
-
     if (name is None) == (user is None):
         raise click.UsageError(
             "Specify the user exactly once, either as NAME or with --user NAME.", click.get_current_context()
@@ -233,11 +228,6 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
 
 def _register(new_token: str, key: bytes) -> None:
     """Register a token's claims. The token itself is not sent, because another cluster may be selected."""
-    import msgspec
-
-    from cluster import KeyRing
-    from node.security.tokens import Tokens
-
     ((key_id, _),) = KeyRing(key).list()
     try:
         claims = msgspec.to_builtins(Tokens(key).read(new_token, time.time()))
@@ -247,8 +237,6 @@ def _register(new_token: str, key: bytes) -> None:
 
 
 def _key_file() -> Path:
-    from fofoca_cli.lab import layout
-
     lab_key_file = layout.key_path()
     if os.access(lab_key_file, os.R_OK):
         return lab_key_file

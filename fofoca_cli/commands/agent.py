@@ -9,6 +9,8 @@ from fofoca.warning_kinds import as_advice
 from fofoca_cli.local_config import DEFAULT_CONFIG_PATH
 from fofoca_cli.run_agent import run_agent
 from fofoca_cli.support.risk_prompt import print_warning
+lazy from node.api.framework.tls import server_context
+lazy from node.config import agent as config
 
 
 @click.command()
@@ -28,15 +30,11 @@ def agent(path: Path, check: bool, first_start: Path | None) -> None:
     if not check:
         run_agent(path, first_start)
         return
-    from node.config import agent as config
-
     settings = config.load(path)
     if not settings.lacks_key():  # An image must not get a key.
         settings.cluster_keys()
     settings.node_labels()
     if settings.api.tls_cert:
-        from node.api.framework.tls import server_context
-
         server_context(settings.api.tls_cert, settings.api.tls_key or "")
     if conflict := settings.files.name_conflict():
         print_warning(as_advice(f"{conflict}, so rename it"))

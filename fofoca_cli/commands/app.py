@@ -13,6 +13,8 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.toml_files import read_stream
 from node.base.plain_text import printable
 from scheduler.text_encoding import BadText
+lazy from node.features.gateway.proxy.catalogue import read_catalogue
+lazy from node.features.gateway.proxy.site_builder import find_faults
 
 APPLICATIONS = output.Table[ApplicationDocument](
     APPLICATION=lambda application: application["name"],
@@ -87,9 +89,6 @@ def dump() -> None:
 def check(file: str) -> None:
     """Validate a catalogue file without loading it. This command does not connect to a node."""
     require_linux("`fofoca app check`", or_macos=True)
-    from node.features.gateway.proxy.catalogue import read_catalogue
-    from node.features.gateway.proxy.site_builder import find_faults
-
     catalogue = read_catalogue(file)
     if faults := find_faults(catalogue):
         raise CommandError("; ".join(map(str, faults)))

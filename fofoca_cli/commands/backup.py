@@ -3,9 +3,9 @@
 from collections.abc import Mapping
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
+lazy import trio
 
 from fofoca.local_system import require_linux
 from fofoca.routes import API
@@ -17,11 +17,13 @@ from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import InvalidValue
 from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
-
-if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
-    from node.ledger.home_record import RecordLocator
-    from node.ledger.replacement import Repair
+lazy from node.agent.data_directory import DataDirectory
+lazy from node.config.agent import AgentConfig
+lazy from node.ledger import replacement
+lazy from node.ledger.factory import ConfiguredLocator, RecordOwner, repair_record
+lazy from node.ledger.home_record import RecordLocator
+lazy from node.ledger.managed_etcd.local_member import LocalMember
+lazy from node.ledger.replacement import Repair, read_download
 
 BACKUP_TIMEOUT_S = 600.0
 LOST_SHOWN_MAX = 20
@@ -43,8 +45,6 @@ def backup(path: Path, as_json: bool) -> None:
     with or without HA, use `fofoca cluster backup`.
     """
     require_linux("`fofoca node backup`")
-    from node.ledger.replacement import read_download
-
     if _is_missing(path.parent):
         raise CommandError(f"Cannot write {path}: the directory {path.parent} does not exist. Create it first.")
     chunks = connect.agents().get_stream(API.get_node_backup(), BACKUP_TIMEOUT_S)
@@ -77,9 +77,6 @@ def restore(path: Path, config: Path | None) -> None:
     with or without HA, use `fofoca cluster restore`.
     """
     require_linux("`fofoca node restore`")
-    from node.agent.data_directory import DataDirectory
-    from node.ledger import replacement
-
     settings = load_local_config(config)
     if settings.ledger.kind == "etcd":
         raise CommandError(
@@ -114,9 +111,6 @@ def repair(accept_loss: bool, config: Path | None) -> None:
     See `fofoca node restore`.
     """
     require_linux("`fofoca node repair`")
-    from node.agent.data_directory import DataDirectory
-    from node.ledger import replacement
-
     settings = load_local_config(config)
     _require_data_directory(settings, "repair")
     directory = DataDirectory(settings.data_dir)
@@ -157,9 +151,6 @@ def _require_data_directory(settings: AgentConfig, action: str) -> None:
 
 def _ledger_location(settings: AgentConfig) -> RecordLocator:
     """Return the location where this host's ledger is stored."""
-    from node.ledger.factory import ConfiguredLocator
-    from node.ledger.managed_etcd.local_member import LocalMember
-
     local_member = LocalMember(settings, settings.data_dir)
     if local_member.has_external_etcd:
         return ConfiguredLocator(settings.ledger)
@@ -167,10 +158,6 @@ def _ledger_location(settings: AgentConfig) -> RecordLocator:
 
 
 def _is_damaged_in_etcd(settings: AgentConfig, path: Path, accept_loss: bool) -> bool:
-    import trio
-
-    from node.ledger.factory import RecordOwner, repair_record
-
     name = settings.node_name
     owner = RecordOwner(cluster=settings.cluster.name, home=name, node=name)
     bad_rows = trio.run(

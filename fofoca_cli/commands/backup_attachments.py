@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import BinaryIO
 
+lazy from msgspec.structs import replace
+
 from fofoca.errors import ClientError
 from fofoca.routes import API
 from fofoca_cli.progress import with_progress
@@ -56,8 +58,6 @@ def with_attachments(state: BinaryIO, passphrase: str, recipient: Recipient, *, 
 
 def _with_images(contents: ClusterBackup) -> ClusterBackup:
     """Add the descriptions of the images, which an agent does not send before it has been upgraded."""
-    from msgspec.structs import replace
-
     entries = [
         NamedImage(name, image["digest"], version=1, size_bytes=image["size_bytes"])
         for image in connect.agents().list_images().json()

@@ -4,9 +4,10 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import asdict, replace
 from pathlib import Path
-from typing import TYPE_CHECKING
+lazy from ipaddress import ip_address
 
 import click
+lazy import trio
 
 from fofoca.local_system import require_linux
 from fofoca.warning_kinds import as_advice, as_cost
@@ -14,16 +15,33 @@ from fofoca_cli import output
 from fofoca_cli.commands.backup import backup, repair, restore
 from fofoca_cli.local_config import config_option, find_local_config, load_local_config
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
-from fofoca_cli.support.risk_prompt import print_warning
+from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import InvalidConfig
 from node.base.plain_text import printable
 from scheduler.model.formatting import abbreviate_list
-
-if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
-    from node.config.ledger import LedgerSection
-    from node.host.preflight.checks import Finding
-    from node.host.preflight.host_view import HostView
+lazy from node.agent import departure, removal
+lazy from node.agent.data_directory import DataDirectory
+lazy from node.agent.host_trials import run_trials
+lazy from node.agent.new_defaults import check_new_defaults
+lazy from node.config.agent import AgentConfig
+lazy from node.config.ledger import LedgerSection
+lazy from node.config.node_address import with_node_address
+lazy from node.containers.runtime import shutdown as runtime
+lazy from node.containers.runtime.smoke_test import try_container
+lazy from node.host.devices.device_check import check_devices
+lazy from node.host.preflight import checks, sysctls
+lazy from node.host.preflight.checks import Finding, Severity
+lazy from node.host.preflight.firewall import check_firewall
+lazy from node.host.preflight.host_view import HostView
+lazy from node.ledger import factory
+lazy from node.ledger.etcd import check as etcd_check
+lazy from node.ledger.factory import in_use
+lazy from node.ledger.managed_etcd.local_member import LocalMember
+lazy from node.ledger.managed_etcd.retirement import hand_over
+lazy from node.network.bridges import NetworkError
+lazy from node.network.host_networks import host_routes
+lazy from node.volumes.directories import volume_paths
+lazy from scheduler.model.risk import Risk, RiskCode
 
 
 @click.group()
@@ -50,14 +68,6 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     exit code is 1 if there is an error.
     """
     require_linux("`fofoca node check`")
-    from node.agent.host_trials import run_trials
-    from node.agent.new_defaults import check_new_defaults
-    from node.config.agent import AgentConfig
-    from node.host.devices.device_check import check_devices
-    from node.host.preflight import checks, sysctls
-    from node.host.preflight.firewall import check_firewall
-    from node.host.preflight.host_view import HostView
-
     settings = load_local_config(config) if config or find_local_config() else None
     host = HostView() if settings is None else build_host_view(settings)
     findings = [*check_containers(host), *check_firewall(host), *sysctls.check_sysctls(host)]
@@ -100,12 +110,6 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     if (force or leave_volumes) and not for_good:
         option = "--force" if force else "--leave-volumes"
         raise click.UsageError(f"{option} requires --for-good.", click.get_current_context())
-    import trio
-
-    from node.agent.data_directory import DataDirectory
-    from node.containers.runtime import shutdown as runtime
-    from node.ledger.factory import in_use
-
     settings = load_local_config(config)
     if for_good and in_use(settings.data_dir):
         raise CommandError(
@@ -121,15 +125,10 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
             "Run this command as root where the agent runs."
         )
     if for_good:
-        from node.ledger.managed_etcd.retirement import hand_over
-
         trio.run(hand_over, settings, click.echo, force)
     click.echo(f"Stopping {len(containers)} container{'' if len(containers) == 1 else 's'}")
     trio.run(runtime.stop_all, containers)
     if for_good:
-        from node.agent import departure, removal
-        from node.ledger.managed_etcd.local_member import LocalMember
-
         had_etcd = LocalMember(settings, settings.data_dir).place.etcd is not None
         removal.remove_from_host(settings)
         if not trio.run(departure.announce_departure, settings):
@@ -143,11 +142,6 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
 
 def _check_volumes(data_dir: Path, *, leave: bool) -> None:
     """Ask or refuse if this host stores user volumes. With `leave`, only print a warning."""
-    from fofoca_cli.support.risk_prompt import TERMINAL
-    from node.agent.data_directory import DataDirectory
-    from node.volumes.directories import volume_paths
-    from scheduler.model.risk import Risk, RiskCode
-
     data = DataDirectory(data_dir)
     directory = data.user_volumes
     if count := len(list(data.backups.glob("*/config"))):
@@ -168,9 +162,6 @@ def _check_volumes(data_dir: Path, *, leave: bool) -> None:
 
 def check_containers(host: HostView) -> list[Finding]:
     """Check the prerequisites for containers, and start a test container if there are no errors."""
-    from node.containers.runtime.smoke_test import try_container
-    from node.host.preflight import checks
-
     findings = list(checks.check_host(host))
     if checks.worst_severity(findings) is checks.Severity.ERROR:
         return findings
@@ -179,9 +170,6 @@ def check_containers(host: HostView) -> list[Finding]:
 
 def build_host_view(settings: AgentConfig) -> HostView:
     """Return a `HostView` of this host that uses the agent's configuration."""
-    from node.config.node_address import with_node_address
-    from node.host.preflight.host_view import HostView
-
     runtime = settings.runtime
     ledger = settings.ledger
     with suppress(InvalidConfig):  # Without an address, the node has no peers that a firewall could block.
@@ -210,11 +198,6 @@ def _find_node_network(address: str) -> tuple[str, str]:
 
     Both are "" if there is none.
     """
-    from ipaddress import ip_address
-
-    from node.network.bridges import NetworkError
-    from node.network.host_networks import host_routes
-
     try:
         local_address = ip_address(address)
         routes = host_routes()
@@ -230,10 +213,6 @@ def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
     """Check each etcd member that the configuration lists."""
     if settings.kind != "etcd":
         return []
-    import trio
-
-    from node.ledger import factory
-    from node.ledger.etcd import check as etcd_check
 
     async def check_members() -> list[Finding]:
         findings: list[Finding] = []
@@ -250,17 +229,12 @@ def _check_etcd_members(settings: LedgerSection) -> Sequence[Finding]:
 
 def warn_about_firewall(settings: AgentConfig) -> None:
     """Print a warning for each firewall problem that affects containers or other nodes."""
-    from node.host.preflight.checks import Severity
-    from node.host.preflight.firewall import check_firewall
-
     for finding in check_firewall(build_host_view(settings)):
         if finding.severity is not Severity.OK:
             click.echo(f"{finding.name}: {finding.found}; {finding.meaning}\n   {finding.fix}", err=True)
 
 
 def _print(findings: Sequence[Finding], everything: bool) -> None:
-    from node.host.preflight.checks import Severity
-
     order = (Severity.ERROR, Severity.WARNING, Severity.NOTE, Severity.OK)
     shown = order if everything else order[:-1]
     for severity in shown:

@@ -2,14 +2,15 @@
 
 import time
 from pathlib import Path
-from typing import TYPE_CHECKING, BinaryIO
+from typing import BinaryIO
 
 import click
+lazy import msgspec
 
 from fofoca.api import Request
 from fofoca.documents import InvitationDocument, InvitationStatusDocument
 from fofoca.local_system import require_linux
-from fofoca.transport.agents import Agents, parse_address
+from fofoca.transport.agents import AgentAddress, Agents, parse_address
 from fofoca_cli import output
 from fofoca_cli.bulk import for_each
 from fofoca_cli.commands import (
@@ -27,11 +28,13 @@ from fofoca_cli.support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandE
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import AgentAddress
-    from node.config.agent import AgentConfig
-    from node.peers.joining.invitation import Invitation, Newcomer, Welcome
+lazy from fofoca.transport.authority import PATH
+lazy from node.agent import strictness
+lazy from node.agent.data_directory import DataDirectory
+lazy from node.config.agent import AgentConfig
+lazy from node.peers.joining import host_setup
+lazy from node.peers.joining.invitation import Invitation, Newcomer, Welcome
+lazy from scheduler.text_encoding import BadText, decode_text
 
 TOKEN_FILE_BYTES_MAX = 4_096
 
@@ -69,8 +72,6 @@ def certificate() -> None:
     `fofoca` and the Python client do not need it. Each cluster key has its own authority, so run this command again
     after `fofoca key add` and after `fofoca key rm`.
     """
-    from fofoca.transport.authority import PATH
-
     try:
         click.echo(connect.agents().get(PATH).body.decode(), nl=False)
     except ApiProblem as problem:
@@ -108,8 +109,6 @@ def create(
     the command leaves the host and the cluster unchanged.
     """
     require_linux("`fofoca cluster create`")
-    from node.peers.joining import host_setup
-
     config = host_setup.existing_config(path)
     _refuse_second_pool(config, network)
     name_source = click.get_current_context().get_parameter_source("cluster_name")
@@ -268,9 +267,6 @@ def join(
     command is refused, because the cluster's key cannot decrypt them.
     """
     require_linux("`fofoca cluster join`")
-    from node.peers.joining import host_setup
-    from node.peers.joining.invitation import Invitation
-
     invitation = Invitation.parse(_read_token(token, token_file))
     config = host_setup.current_config(path)
     _refuse_second_pool(config, network)
@@ -312,8 +308,6 @@ def join(
 
 
 def _read_token(token: str | None, file: BinaryIO | None) -> str:
-    from scheduler.text_encoding import BadText, decode_text
-
     if token is not None and file is None:
         return token
     if token is not None or file is None:
@@ -343,13 +337,6 @@ def _configure_member(
     discard_secrets: bool,
 ) -> bool:
     """Write the configuration and key of the inviter's cluster. Return False if this host already belongs to it."""
-    import msgspec
-
-    from node.agent import strictness
-    from node.agent.data_directory import DataDirectory
-    from node.peers.joining import host_setup
-    from node.peers.joining.invitation import Newcomer
-
     if host_setup.is_member(config) and host_setup.is_known_host(config, inviter.host):
         return False
     host_start.check_host(config, force)

@@ -5,7 +5,8 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Mapping
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, BinaryIO, cast
+from typing import Any, BinaryIO, cast
+lazy from tempfile import TemporaryFile
 
 import click
 
@@ -20,12 +21,32 @@ from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
-
-if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
-    from node.features.backup.archive import Archive, BackupSummary, ClusterBackup, Recipient
-    from node.features.backup.missing import Stranded
-    from node.features.backup.stored_data import Source
+lazy from fofoca_cli.commands.backup_attachments import with_attachments
+lazy from node.agent import removal
+lazy from node.agent.data_directory import DataDirectory
+lazy from node.agent.earlier_formats import backed_up_files
+lazy from node.base.client.high_availability import set_high_availability
+lazy from node.config import agent
+lazy from node.config.agent import AgentConfig
+lazy from node.features.backup import archive, stored_data
+lazy from node.features.backup import restore as restoring
+lazy from node.features.backup.archive import (
+    MAGIC,
+    STREAM_MAGIC,
+    Archive,
+    BackupError,
+    BackupSummary,
+    ClusterBackup,
+    Recipient,
+)
+lazy from node.features.backup.missing import Stranded, find_stranded
+lazy from node.features.backup.restore import require_complete_snapshot, require_readable, require_restorable
+lazy from node.features.backup.snapshot_directory import SnapshotDirectory
+lazy from node.features.backup.stored_data import DataDirectorySource, Source, missing_images
+lazy from node.features.backup.summary import summarize
+lazy from node.history import segment_file
+lazy from node.ledger.factory import in_use
+lazy from node.peers.joining import host_setup
 
 TIMEOUT_S = 900.0
 PASSPHRASE_LENGTH_MIN = 8
@@ -57,9 +78,6 @@ def backup(file: Path, passphrase_file: Path | None, partial: bool, directory: s
     --partial.
     """
     require_linux("`fofoca cluster backup`", or_macos=True)
-    from node.features.backup import archive
-    from node.features.backup.summary import summarize
-
     if not os.path.isdir(file.parent):
         raise CommandError(f"Cannot write {file}: the directory {file.parent} does not exist. Create it first.")
     _require_replaceable(file)
@@ -122,12 +140,6 @@ def restore(
     Jobs submitted after the backup are lost, and tasks that finished after the backup run again.
     """
     require_linux("`fofoca cluster restore`", or_macos=True)
-    from node.config import agent
-    from node.features.backup import stored_data
-    from node.features.backup.restore import require_complete_snapshot, require_readable, require_restorable
-    from node.features.backup.summary import summarize
-    from node.peers.joining import host_setup
-
     writes_config = not keep_config and part == 1 and not check
     if not writes_config and (name or address or network):
         raise click.UsageError("Cannot use --name, --address or --network with --check, --keep-config or --part.")
@@ -174,11 +186,6 @@ def _save(
     file: Path, chunks: Iterable[bytes], passphrase: str, recipient: Recipient, *, partial: bool
 ) -> ClusterBackup:
     """Write a backup and return its contents. It replaces an older one only after it has been verified."""
-    from tempfile import TemporaryFile
-
-    from fofoca_cli.commands.backup_attachments import with_attachments
-    from node.features.backup import archive
-
     verified: list[ClusterBackup] = []
 
     def verify(path: Path) -> None:
@@ -198,8 +205,6 @@ def _save(
 
 def _require_replaceable(file: Path) -> None:
     """Raise CommandError if the backup would replace other data, such as its own passphrase file."""
-    from node.features.backup.archive import MAGIC, STREAM_MAGIC
-
     if not os.path.exists(file):
         return
     if os.path.isfile(file):
@@ -220,16 +225,6 @@ def _restore_data(
     part: int,
     supplies: Mapping[Source, set[Archive]],
 ) -> None:
-    from node.agent import removal
-    from node.agent.data_directory import DataDirectory
-    from node.agent.earlier_formats import backed_up_files
-    from node.features.backup import restore as restoring
-    from node.features.backup import stored_data
-    from node.features.backup.archive import BackupError
-    from node.history import segment_file
-    from node.ledger.factory import in_use
-    from node.peers.joining import host_setup
-
     directory = DataDirectory(config.data_dir)
     rows = restoring.prepare_ledger(contents, part, config.node.number or 0)
     restoring.require_unused(directory.ledger)
@@ -249,8 +244,6 @@ def _restore_data(
 
 
 def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_json: bool) -> None:
-    from node.base.client.high_availability import set_high_availability
-
     is_running = host_start.start(path, config, as_json, joins=False)
     if is_running and "busybox:latest" not in {record.name for record in contents.objects}:
         host_start.make_image(as_json)
@@ -263,8 +256,6 @@ def _start_cluster(contents: ClusterBackup, config: AgentConfig, path: Path, as_
 
 @contextmanager
 def _explain_failure(summary: str) -> Iterator[None]:
-    from node.features.backup.archive import BackupError
-
     try:
         yield
     except BackupError as error:
@@ -278,9 +269,6 @@ def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBacku
 
     The last two are read on demand.
     """
-    from node.features.backup import archive, stored_data
-    from node.features.backup.snapshot_directory import SnapshotDirectory
-
     with file.open("rb") as opened:
         header = opened.peek(archive.HEADER_BYTES)
         archive.require_backup(header)
@@ -299,8 +287,6 @@ def _read_backup(file: Path, passphrase_file: Path | None) -> tuple[ClusterBacku
 
 
 def _open_source(path: Path, passphrase_file: Path | None) -> Source:
-    from node.features.backup.stored_data import DataDirectorySource
-
     if path.is_dir():
         return DataDirectorySource(path)
     with _explain_failure(f"Cannot read {path}."):
@@ -325,9 +311,6 @@ def _report(
     as_json: bool,
     saved: Collection[Archive],
 ) -> None:
-    from node.features.backup.missing import find_stranded
-    from node.features.backup.stored_data import missing_images
-
     counts = summary.counts
     parts = summary.parts
     volumes = summary.volumes

@@ -1,7 +1,6 @@
 """`fofoca cluster snapshots`: list the automatic backups of the cluster's state."""
 
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -10,9 +9,8 @@ from fofoca_cli import output
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from scheduler.core.clock import format_time
-
-if TYPE_CHECKING:
-    from fofoca.documents import SnapshotDocument, SnapshotsDocument
+lazy from fofoca.documents import SnapshotDocument, SnapshotsDocument
+lazy from node.features.backup.snapshot_directory import SnapshotDirectory
 
 
 def _row(snapshot: SnapshotDocument) -> tuple[str, ...]:
@@ -41,8 +39,6 @@ def _print(listing: SnapshotsDocument) -> None:
 
 def _read_directory(root: Path) -> SnapshotsDocument:
     require_linux("`fofoca cluster snapshots DIRECTORY`", or_macos=True)
-    from node.features.backup.snapshot_directory import SnapshotDirectory
-
     directory = SnapshotDirectory(root)
     try:
         snapshots = sorted(directory.scan(), key=lambda snapshot: -snapshot.unix_s)

@@ -2,7 +2,6 @@
 
 import sys
 from itertools import groupby
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,7 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 SHOWN_PER_KIND_MAX = 5
 URL_CHARS_MAX = 4_096

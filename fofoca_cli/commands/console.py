@@ -10,6 +10,7 @@ from fofoca_cli import output
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import ApiProblem
+lazy from fofoca_cli.commands import lab
 
 
 @click.command(short_help="Log in to the web console.")
@@ -21,8 +22,6 @@ def console() -> None:
     Jobs and callers with a token get no link. If a lab is selected, this runs `fofoca lab console`.
     """
     if connect.lab_runtime():
-        from fofoca_cli.commands import lab
-
         click.get_current_context().invoke(lab.console, name=None)
         return
     try:

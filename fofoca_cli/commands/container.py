@@ -25,6 +25,7 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.plain_text import printable
 from node.operations import containers
 from scheduler.model.risk import RiskCode
+lazy from fofoca_cli.lxc_import.importer import LxcImport
 
 name_argument = click.argument("name", type=SERVICE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SERVICE, metavar="NAME...")
@@ -99,8 +100,6 @@ def create(
     if keep_files or given["image"]:
         raise click.UsageError("--lxc-config supplies the container's files. Omit --image and --keep-files.", context)
     require_linux("--lxc-config")
-    from fofoca_cli.lxc_import.importer import LxcImport  # slow to import
-
     source = LxcImport(name, lxc_config, rootfs, command, given)
     with _refusals():
         source.review(strict=given["strict"], clean=clean)

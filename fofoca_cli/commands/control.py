@@ -24,6 +24,8 @@ from node.base.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
+lazy from fofoca_cli.operating import evaluate, operate
+lazy from node.operations import volumes
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
@@ -193,9 +195,6 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     Volumes and system containers stay on their node, unless you add --move-volumes. If a service would have no
     instance left, the command asks on a terminal, and otherwise requires `--accept-risk in-use`.
     """
-    from fofoca_cli.operating import evaluate, operate  # slow to import, and the other commands here do not need it
-    from node.operations import volumes
-
     agents = connect.agents()
     deadline_s = None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:

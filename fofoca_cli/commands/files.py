@@ -24,6 +24,7 @@ from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from scheduler.model import released_reasons
 from scheduler.model.options import OPTIONS
+lazy from fofoca.sync import copy_again
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
 OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (operators only).")
@@ -115,8 +116,6 @@ def rerun(
 
 def _current_files(job_id: int) -> dict[str, list[str]]:
     """Upload the current directory if the caller's job ran in a copy of it. Return the replacements for its uploads."""
-    from fofoca.sync import copy_again
-
     agents = connect.agents()
     try:
         job = agents.get_job(job_id, count=1).json()

@@ -7,9 +7,10 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from itertools import groupby
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import msgspec
 
 from fofoca.documents import NodeDocument
 from fofoca.transport.agents import HISTORY_HEADER, Agents
@@ -17,9 +18,10 @@ from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import ApiProblem, ClientError
-
-if TYPE_CHECKING:
-    from scheduler.home.history import EndedPage, EndedTask
+lazy from scheduler.home.history import EndedPage, EndedTask
+lazy from sim.replay.workload import peak_processors
+lazy from sim.traces.history import to_workload, write_history
+lazy from sim.traces.swf import write_swf
 
 DAY_S = 86_400.0
 FAR_FUTURE_UNIX_S = 1e12
@@ -120,10 +122,6 @@ class TaskExport:
             page = self._page(home, page.next) if page.next else None
 
     def _page(self, home: str, after: tuple[int, int]) -> EndedPage | None:
-        import msgspec
-
-        from scheduler.home.history import EndedPage
-
         try:
             response = self._agents.get_node_history(home, after=f"{after[0]}.{after[1]}", **self._query)
         except ClientError as error:
@@ -144,10 +142,6 @@ def _write(tasks: Iterable[EndedTask], output: str | None, processors: int, note
     SWF also records the machine size, which is the larger of the cluster's core count and the peak number of cores in
     use.
     """
-    from sim.replay.workload import peak_processors
-    from sim.traces.history import to_workload, write_history
-    from sim.traces.swf import write_swf
-
     if output is None:
         write_history(sys.stdout, tasks, note)
         return

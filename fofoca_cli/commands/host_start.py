@@ -3,7 +3,9 @@
 import time
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy import base64
+lazy import secrets
 
 import click
 
@@ -11,10 +13,21 @@ from fofoca_cli.local_config import DEFAULT_CONFIG_PATH, load_local_config
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import ClientError
-
-if TYPE_CHECKING:
-    from node.config.agent import AgentConfig
-    from node.features.backup.archive import ClusterBackup
+lazy from fofoca_cli.commands.check import check_containers, warn_about_firewall
+lazy from fofoca_cli.commands.image import import_busybox
+lazy from node.agent import own_data, removal, strictness
+lazy from node.agent.data_directory import DataDirectory
+lazy from node.config.agent import AgentConfig
+lazy from node.config.new_host import new_host_config
+lazy from node.features.backup.archive import ClusterBackup
+lazy from node.host.errors import HostError
+lazy from node.host.preflight import checks
+lazy from node.host.preflight.host_view import HostView
+lazy from node.peers.joining import host_setup
+lazy from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
+lazy from node.peers.joining.invitation import Welcome
+lazy from node.security.keys import parse_key
+lazy from scheduler.model.formatting import abbreviate_list
 
 STARTUP_TIMEOUT_S = 60.0
 POLL_INTERVAL_S = 0.5
@@ -51,10 +64,6 @@ discard_secrets_option = click.option(
 
 def check_host(previous_config: AgentConfig, force: bool) -> None:
     """Print the errors of `fofoca node check`. Raises CommandError if there are any, unless `force` is true."""
-    from fofoca_cli.commands.check import check_containers
-    from node.host.preflight import checks
-    from node.host.preflight.host_view import HostView
-
     host = HostView(data_directory=str(previous_config.data_dir))
     errors = [finding for finding in check_containers(host) if finding.severity is checks.Severity.ERROR]
     for finding in errors:
@@ -67,15 +76,9 @@ def check_host(previous_config: AgentConfig, force: bool) -> None:
 
 def start(path: Path, previous_config: AgentConfig, as_json: bool, *, joins: bool) -> bool:
     """Start the agent if a service manager is available. Return whether it is running as a member of the cluster."""
-    from fofoca_cli.commands.check import warn_about_firewall
-    from node.peers.joining import host_setup
-
     warn_about_firewall(load_local_config(path))
 
     if host_setup.has_service_manager() and path == host_setup.CONFIG:
-        from node.agent import own_data, removal
-        from node.agent.data_directory import DataDirectory
-
         host_setup.stop_service()
         # Containers that keep their addresses also keep their firewall rules and their ingress.
         keeps_pool = load_local_config(path).runtime.address_pool == previous_config.runtime.address_pool
@@ -94,8 +97,6 @@ def report_unchanged(path: Path, config: AgentConfig, requested: dict[str, str |
 
     `requested` has the options by their configuration keys. Raises CommandError if one differs from the configuration.
     """
-    from node.peers.joining import host_setup
-
     configured = {
         "cluster.name": config.cluster.name,
         "node.name": config.node_name,
@@ -138,9 +139,6 @@ def _wait_until_ready(nodes_min: int) -> None:
 
 def make_image(as_json: bool) -> None:
     """Import the host's busybox as the first image. If the host has none, images must come from registries."""
-    from fofoca_cli.commands.image import import_busybox
-    from node.host.errors import HostError
-
     with suppress(HostError):
         import_busybox(connect.agents())
         click.echo("Try it: fofoca run --image busybox -- echo hello", err=as_json)
@@ -158,12 +156,6 @@ def configure_new_cluster(
     discard_secrets: bool,
 ) -> None:
     """Make this host the first node of a cluster. It keeps its key, its settings and its data."""
-    from node.agent import own_data
-    from node.agent.data_directory import DataDirectory
-    from node.config.new_host import new_host_config
-    from node.peers.joining import host_setup
-    from node.peers.joining.invitation import Welcome
-
     refuse_renaming(previous, name)
     keys = ""
     if not previous.key_file.exists():
@@ -199,11 +191,6 @@ def configure_restored_host(
     path: Path, previous: AgentConfig, name: str | None, address: str, network: str | None, backup: ClusterBackup
 ) -> None:
     """Write the configuration and key of a restored cluster's first node."""
-    from node.agent import strictness
-    from node.agent.data_directory import DataDirectory
-    from node.peers.joining import host_setup
-    from node.peers.joining.invitation import Welcome
-
     welcome = Welcome(
         cluster=backup.cluster,
         keys=backup.keys or _new_key(),
@@ -223,17 +210,10 @@ def configure_restored_host(
 
 
 def _new_key() -> str:
-    import base64
-    import secrets
-
     return base64.b64encode(secrets.token_bytes(32)).decode() + "\n"
 
 
 def _first_pool(previous: AgentConfig, network: str | None) -> str:
-    from node.config.agent import AgentConfig
-    from node.peers.joining import host_setup
-    from node.peers.joining.address_plan import NEW_CLUSTER_POOL, free_pool
-
     pool = network or previous.runtime.address_pool
     if pool == AgentConfig().runtime.address_pool:
         return free_pool(network or NEW_CLUSTER_POOL, host_setup.networks())
@@ -242,9 +222,6 @@ def _first_pool(previous: AgentConfig, network: str | None) -> str:
 
 def refuse_renaming(previous: AgentConfig, name: str | None) -> None:
     """Raise CommandError if a new node name would separate this host from its volumes or workloads."""
-    from node.agent import own_data
-    from node.agent.data_directory import DataDirectory
-
     if name is not None and (used := own_data.name_in_use(DataDirectory(previous.data_dir))) not in ("", name):
         raise CommandError(
             f"Cannot name this node {name}: it has volumes, jobs or services under the name {used}. "
@@ -254,11 +231,6 @@ def refuse_renaming(previous: AgentConfig, name: str | None) -> None:
 
 def give_up_secrets(previous: AgentConfig, keys: str, remedy: str, *, discard: bool) -> None:
     """Prepare this host for a new key file. Raises CommandError if that loses secrets, unless `discard` is true."""
-    from node.agent import own_data
-    from node.agent.data_directory import DataDirectory
-    from node.security.keys import parse_key
-    from scheduler.model.formatting import abbreviate_list
-
     directory = DataDirectory(previous.data_dir)
     new_keys = [parse_key(line) for line in map(str.strip, keys.splitlines()) if line and not line.startswith("#")]
     if discard:

@@ -6,6 +6,7 @@ import sys
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+lazy from tempfile import TemporaryDirectory
 
 import click
 
@@ -20,6 +21,10 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.notation.quantities import parse_duration
 from node.base.plain_text import printable
+lazy from fofoca_cli.image_build import Build, run_build
+lazy from fofoca_cli.options.environment import variables
+lazy from node.images import upload
+lazy from node.images.busybox import build_busybox_rootfs
 
 IMPORT_TIMEOUT_S = 600.0  # the node needs time to extract and sync a large image
 PULL_TIMEOUT_S = 6 * 3600.0
@@ -48,8 +53,6 @@ def import_image(name: str, path: Path) -> ImageDocument:
     The command, environment, user, working directory and stop signal of an OCI or Docker image become the defaults for
     jobs that use it.
     """
-    from node.images import upload
-
     chunks = upload.read(path)
     return _print_notes(
         connect.agents().put_stream(API.put_image(name), with_progress(chunks), IMPORT_TIMEOUT_S).json()
@@ -80,11 +83,6 @@ def make_busybox() -> ImageDocument:
 def import_busybox(agents: Agents) -> ImageDocument:
     """Import the host's static busybox as an image. Raises HostError if the host has none."""
     require_linux("`fofoca image busybox`")
-    from tempfile import TemporaryDirectory
-
-    from node.images import upload
-    from node.images.busybox import build_busybox_rootfs
-
     with TemporaryDirectory(prefix="fofoca-busybox.") as directory:
         root = Path(directory) / "root"
         build_busybox_rootfs(root)
@@ -135,9 +133,6 @@ def build(name: str, suite: str | None, include: tuple[str, ...], variant: str |
         raise click.UsageError("Use either --suite with --include and --variant, or the options for a Dockerfile.")
     if suite:
         return _build_suite(name, suite, include, variant)
-    from fofoca_cli.image_build import Build, run_build  # slow to import
-    from fofoca_cli.options.environment import variables
-
     context = given["context"] or Path()
     file = given["file"] or context / "Dockerfile"
     arguments = variables((), given["arguments"])

@@ -10,6 +10,7 @@ from fofoca_cli.bulk import for_each
 from fofoca_cli.progress import with_progress
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
+lazy from node.images import upload
 
 INDEX = "images.json"
 """The digest of each image by name. Its content is in `HEX.tar`."""
@@ -28,8 +29,6 @@ def restore(directory: Path) -> None:
 
     Existing names are unchanged. Newer backups contain their images, and `fofoca cluster restore` imports them.
     """
-    from node.images import upload
-
     try:
         digests = {name: str(digest) for name, digest in json.loads((directory / INDEX).read_bytes()).items()}
     except (OSError, ValueError, AttributeError) as error:

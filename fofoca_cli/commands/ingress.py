@@ -2,7 +2,7 @@
 
 import os
 import time
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 
@@ -13,9 +13,6 @@ from fofoca_cli.field_errors import errors_named
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
-
-if TYPE_CHECKING:
-    pass
 
 NAMES_SHOWN_MAX = 10
 MAC_KEY_VARIABLE = "ACME_MAC_KEY"

@@ -5,7 +5,7 @@ import sys
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -41,9 +41,8 @@ from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
 from scheduler.model.ranges import index_ranges, ranges_contain
 from scheduler.model.released_reasons import is_out_of_memory
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from scheduler.model.resources import format_amount
+lazy from scheduler.model.spec.user import HOST_IMAGE
 
 WITHOUT_HOME = (404, 409)
 """The statuses for a job whose record was lost, and for one whose home node was removed."""
@@ -188,8 +187,6 @@ def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: 
 
 def _describe_request(request: AskedDocument, full_command: Sequence[str], is_short: bool) -> str:
     """Describe the job's command, image and resource request per task. `request` can have a shortened command."""
-    from scheduler.model.spec.user import HOST_IMAGE  # slow import that job listings do not need
-
     if request.get("directory"):
         default_command = f"the script {request.get('file', '')}".strip()
     else:
@@ -447,8 +444,6 @@ def _counted(count: int, noun: str) -> str:
 
 
 def _amounts(size: AskedDocument | GangAmountDocument | NodeShareDocument) -> str:
-    from scheduler.model.resources import format_amount  # slow import that job listings do not need
-
     basic = {"cpu": size.get("cpu_milli", 0), "memory": size.get("memory_bytes", 0)}
     amounts = [format_amount(name, amount) for name, amount in basic.items() if amount]
     amounts += [f"{count} {name}" for name, count in size.get("extra", {}).items()]

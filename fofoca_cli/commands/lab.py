@@ -5,7 +5,7 @@ import shutil
 import sys
 from contextlib import redirect_stdout, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -19,9 +19,15 @@ from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import InvalidConfig
 from node.base.notation.quantities import parse_cpu, parse_size
 from node.base.terminal.streams import unfiltered
-
-if TYPE_CHECKING:
-    from fofoca_cli.lab.state import Lab, LabNode
+lazy from fofoca_cli.lab import administrator, control, host_process, layout, state
+lazy from fofoca_cli.lab import demo as tour
+lazy from fofoca_cli.lab import status as lab_status
+lazy from fofoca_cli.lab.configuration import NodeShape
+lazy from fofoca_cli.lab.errors import LabFailure
+lazy from fofoca_cli.lab.hosts import LabPlan, has_etcd
+lazy from fofoca_cli.lab.state import Lab, LabNode
+lazy from node.features.gateway.proxy.catalogue import read_catalogue
+lazy from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
 
 NODES_MAX = 200
 SLOW_S = 5.0
@@ -102,11 +108,6 @@ def up(
     shared_files: bool,
 ) -> None:
     """Start a lab and wait until all nodes can reach each other."""
-    from fofoca_cli.lab import control
-    from fofoca_cli.lab.configuration import NodeShape
-    from fofoca_cli.lab.hosts import LabPlan, has_etcd
-    from node.features.gateway.proxy.catalogue import read_catalogue
-
     context = click.get_current_context()
     if protected and not ha and context.get_parameter_source("ha") is click.core.ParameterSource.COMMANDLINE:
         raise click.UsageError("Cannot use --protected with --no-ha.", context)
@@ -131,8 +132,6 @@ def up(
 @lab.command("add-node", short_help="Add a node to the running lab.")
 def add_node() -> None:
     """Add a node with the size of the first one, and wait until it has joined the lab."""
-    from fofoca_cli.lab import control
-
     with progress_line(SLOW_S) as progress:
         node = control.add_node(progress)
     print(f"Added {node.name}.")
@@ -141,8 +140,6 @@ def add_node() -> None:
 @lab.command(short_help="Stop the lab and remove all its data.")
 def down() -> None:
     """Stop the lab and remove everything that it created. This also cleans up after a crashed lab."""
-    from fofoca_cli.lab import control
-
     with progress_line() as progress:
         existed = control.down(progress)
     print("Removed the lab." if existed else "There is no lab to remove.")
@@ -152,9 +149,6 @@ def down() -> None:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 def status(as_json: bool) -> None:
     """Show the state of each lab node, and the addresses at which you can reach it from this machine."""
-    from fofoca_cli.lab import layout, state
-    from fofoca_cli.lab import status as lab_status
-
     running = lab_status.running()
     rows = [_status_of(running, node) for node in running.nodes]
     ports = state.relayed_ports()
@@ -187,9 +181,6 @@ def console(name: str | None) -> None:
 
     Anyone who has the link can use the lab for an hour. On a graphical desktop, the link also opens in a browser.
     """
-    from fofoca_cli.lab import administrator
-    from fofoca_cli.lab import status as lab_status
-
     running = lab_status.running()
     node = lab_status.node_of(running, name) if name else lab_status.first_on(running)
     lab_status.require_on(node)
@@ -215,10 +206,6 @@ def execute(name: str, command: tuple[str, ...]) -> None:
 
     FOFOCA_DOOR is set to the node's gateway. The command can act as that gateway's reverse proxy.
     """
-    from fofoca_cli.lab import administrator, host_process, layout
-    from fofoca_cli.lab import status as lab_status
-    from fofoca_cli.lab.errors import LabFailure
-
     if command[0] == "--":
         command = command[1:]
     if not command:
@@ -240,8 +227,6 @@ def execute(name: str, command: tuple[str, ...]) -> None:
         with suppress(InvalidConfig):
             environment["FOFOCA_TOKEN"] = administrator.new_token()
     environment["FOFOCA_DOOR"] = node.gateway_url
-    from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
-
     # The command must be able to find this `fofoca` on its PATH, regardless of how it was invoked.
     interpreter_directory = str(Path(sys.executable).parent)
     public_directory = str(users_socket.parent / PROGRAMS_DIRECTORY)
@@ -267,8 +252,6 @@ def execute(name: str, command: tuple[str, ...]) -> None:
 @click.option("--host", is_flag=True, help="Kill the whole node at once: its network link, agent and containers.")
 def kill(name: str, host: bool) -> None:
     """Kill a node's agent with SIGKILL. Its containers keep running. With --host, kill the whole node."""
-    from fofoca_cli.lab import control
-
     if host:
         control.kill_host(name)
     else:
@@ -279,10 +262,6 @@ def kill(name: str, host: bool) -> None:
 @click.argument("name", type=NODE, metavar="NODE")
 def start(name: str) -> None:
     """Restart a killed agent or node. Its disk is preserved."""
-    from fofoca_cli.lab import control
-    from fofoca_cli.lab import status as lab_status
-    from fofoca_cli.lab.errors import LabFailure
-
     if control.start(name):
         return
     node = lab_status.node_of(lab_status.running(), name)
@@ -298,8 +277,6 @@ def start(name: str) -> None:
 @click.argument("others", type=NODE, metavar="[OTHER]...", nargs=-1)
 def cut(name: str, others: tuple[str, ...]) -> None:
     """Cut the network links between NODE and each OTHER node, in both directions. The default is all other nodes."""
-    from fofoca_cli.lab import control
-
     peers = control.cut(name, others)
     print(f"{name} can no longer reach {', '.join(peers)}. Run `fofoca lab heal` to restore the links.")
 
@@ -307,8 +284,6 @@ def cut(name: str, others: tuple[str, ...]) -> None:
 @lab.command(short_help="Restore all cut network links.")
 def heal() -> None:
     """Restore all network links that `fofoca lab cut` has cut."""
-    from fofoca_cli.lab import control
-
     control.heal()
 
 
@@ -317,8 +292,6 @@ def heal() -> None:
 @click.option("--lines", type=click.IntRange(1), default=50, show_default=True, help="Number of lines.")
 def log(name: str, lines: int) -> None:
     """Print the last lines of an agent's log."""
-    from fofoca_cli.lab import status as lab_status
-
     node = lab_status.node_of(lab_status.running(), name)
     print("\n".join(lab_status.last_log_lines(node, lines)))
 
@@ -336,8 +309,6 @@ def demo(runtime: str) -> None:
 
     The tour prints each command that it runs, and cleans up afterwards.
     """
-    from fofoca_cli.lab import demo as tour
-
     with redirect_stdout(unfiltered(sys.stdout)):  # the tour draws on the terminal, and shows only its own jobs
         tour.run(runtime)
 
@@ -353,9 +324,6 @@ def description(running: Lab) -> str:
 
 
 def _status_of(running: Lab, node: LabNode) -> dict[str, str]:
-    from fofoca_cli.lab import state
-    from fofoca_cli.lab import status as lab_status
-
     on = state.is_on(node)
     view = lab_status.view_of(running, node) if on else None
     alive = None if view is None else sum(member.get("state") == "alive" for member in view)

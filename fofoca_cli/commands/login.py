@@ -8,6 +8,7 @@ from fofoca.documents import VersionDocument
 from fofoca.logins import read_logins
 from fofoca_cli import output
 from fofoca_cli.support import connect
+lazy from fofoca.login import log_in, log_out
 
 
 @click.command()
@@ -23,8 +24,6 @@ def login(url: str, name: str | None, ca_file: str | None) -> None:
 
     To switch to a stored login, pass its name as URL. To select one for a single shell, set FOFOCA_CONTEXT to its name.
     """
-    from fofoca.login import log_in
-
     print(log_in(url, name, ca_file, connect.ca_file()))
     if override := connect.login_override():
         print(f"fofoca: {override} takes precedence over this login.", file=sys.stderr)
@@ -34,8 +33,6 @@ def login(url: str, name: str | None, ca_file: str | None) -> None:
 @click.argument("name", required=False)
 def logout(name: str | None) -> None:
     """Remove a stored login, by default the current one. The token stays valid until it is revoked or expires."""
-    from fofoca.login import log_out
-
     print(log_out(name))
 
 

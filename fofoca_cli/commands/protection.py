@@ -4,9 +4,10 @@ import time
 from collections.abc import Sized
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 import click
+lazy import trio
 
 from fofoca.documents import ClusterDocument
 from fofoca.local_system import require_linux
@@ -15,9 +16,10 @@ from fofoca_cli.names import NODE
 from fofoca_cli.support import connect
 from node.base.client.high_availability import set_high_availability
 from node.base.errors import ApiProblem, ClientError, Conflict
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
+lazy from node.config import agent
+lazy from node.config.node_address import with_node_address
+lazy from node.ledger.managed_etcd.local_member import LocalMember
 
 HOSTS_MIN = 3
 ATTEMPTS = 3
@@ -85,12 +87,6 @@ def _recovery_question(agents: Agents) -> str:
 
 def _recover_here(path: Path, yes: bool) -> ClusterDocument:
     require_linux("--config")
-    import trio
-
-    from node.config import agent
-    from node.config.node_address import with_node_address
-    from node.ledger.managed_etcd.local_member import LocalMember
-
     config = with_node_address(agent.load(path))
     local_member = LocalMember(config, config.data_dir)
     members = dict(local_member.place.now.members)

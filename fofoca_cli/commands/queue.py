@@ -16,6 +16,7 @@ from fofoca_cli.compact_table import OMIT, UNLIMITED, print_compact, table_width
 from fofoca_cli.job_list import ACTIVE_STATES, REQUEST_COLUMNS, print_compact_jobs, request_cells
 from fofoca_cli.job_search import search
 from fofoca_cli.support import connect
+lazy from fofoca_cli.live_screen import show_until_quit
 
 MS_PER_HOUR = 3_600_000
 SHOWN_IN_TOP = 15
@@ -164,8 +165,6 @@ def top(once: bool, wide: bool) -> None:
     elif once or not sys.stdout.isatty():
         _print_top(agents, width, None)
     else:
-        from fofoca_cli.live_screen import show_until_quit
-
         show_until_quit(lambda columns, lines: _print_top(agents, UNLIMITED if wide else columns, lines))
 
 

@@ -11,6 +11,7 @@ from fofoca_cli.arguments import JOB_ID
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.plain_text import printable
+lazy from fofoca_cli import operating
 
 print_moves = output.Table[MoveDocument](
     SERVICE=lambda move: move["service"],
@@ -40,8 +41,6 @@ def rebalance(only_plan: bool, job: int | None, pack: bool, as_json: bool) -> No
     Only service instances without local data move, one at a time. Each instance stops only after its replacement is
     ready. The rebalance continues if the command is interrupted.
     """
-    from fofoca_cli import operating
-
     if pack and job is not None:
         raise click.UsageError("Cannot specify both --for and --pack.", click.get_current_context())
     plan = connect.agents().rebalance({"job": job, "pack": pack, "plan": only_plan}).json()

@@ -32,6 +32,9 @@ from node.base.plain_text import printable
 from node.operations.job_outcome import describe_outcome, memory_advice
 from scheduler.model.job_name import job_name
 from scheduler.model.placeholders import PLACEHOLDER_SCRIPT
+lazy from fofoca_cli import interactive as session
+lazy from fofoca_cli.job_results import receive_results
+lazy from fofoca_cli.task_input import InputForwarder
 
 NEW_TASKS_POLL_S = 2.0
 EXPLAIN_AFTER_S = 1.0
@@ -132,8 +135,6 @@ def run_attached(
     accepted = submit({"stdin_open": True} if forwards else {})
     forwarder = None
     if forwards:
-        from fofoca_cli.task_input import InputForwarder
-
         forwarder = InputForwarder(connect.agents(), accepted["id"], sys.stdin.fileno())
     try:
         code = follow_output(accepted, quiet=quiet)
@@ -160,8 +161,6 @@ def _refuse_input() -> None:
 
 def _receive_results(job_id: int, *, quiet: bool) -> None:
     if job_body.is_synced():
-        from fofoca_cli.job_results import receive_results
-
         receive_results(job_id, ".", quiet=quiet)
 
 
@@ -220,8 +219,6 @@ def _retry_reporter(agents: Agents, job_id: int) -> Callable[[int, int], None]:
 
 
 def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interactive: bool, tty: bool) -> NoReturn:
-    from fofoca_cli import interactive as session
-
     session.check(options, command)
     name = options["name"] or os.path.basename(command[0])
     click.get_current_context().meta[job.DASHES] = True  # The placeholder is never a local file.

@@ -15,6 +15,7 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
+lazy from fofoca_cli.commands.logs import logs
 
 name_argument = click.argument("name", type=SCHEDULE, metavar="NAME")
 names_argument = click.argument("names", nargs=-1, required=True, type=SCHEDULE, metavar="NAME...")
@@ -73,8 +74,6 @@ def _print_schedule(status: ScheduleDocument) -> None:
 @connect.connection_options
 def print_logs(name: str, follow: bool, owner: str | None) -> None:
     """Print the output of a schedule's latest run. `fofoca schedule show` lists the jobs of earlier runs."""
-    from fofoca_cli.commands.logs import logs  # slow to import, and the other commands here do not need it
-
     runs = connect.agents().get_schedule(name, owner=owner).json()["runs"]
     jobs = [run["job"] for run in runs if run["job"]]
     if not jobs:

@@ -1,13 +1,15 @@
 """`fofoca version` and `fofoca completion`."""
 
 import click
+lazy from click.shell_completion import get_completion_class
+
+lazy from fofoca_cli.program import program
+lazy from node.base import version as versions
 
 
 @click.command()
 def version() -> None:
     """Print the version."""
-    from node.base import version as versions
-
     print(f"fofoca {versions.version()}")
 
 
@@ -15,10 +17,6 @@ def version() -> None:
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
     """Print a shell completion script. For bash, add `eval "$(fofoca completion bash)"` to ~/.bashrc."""
-    from click.shell_completion import get_completion_class
-
-    from fofoca_cli.program import program
-
     completion_class = get_completion_class(shell)
     if completion_class is None:
         raise click.UsageError(f"Completion is not available for {shell}.")

@@ -1,13 +1,9 @@
 """The part of `fofoca cluster` that lists the data which the loss of one host would destroy."""
 
-from typing import TYPE_CHECKING
-
 from fofoca.documents import ClusterDocument, SingleCopyDocument
 from node.base.errors import ApiProblem
 from scheduler.model.formatting import abbreviate_list
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 NAMES_SHOWN_MAX = 10
 KIND_TEXTS = {"files": "uploads or artifacts of", "history": "archived jobs of"}

@@ -1,7 +1,6 @@
 """`fofoca site`: manage the sites behind the gateway."""
 
 import time
-from typing import TYPE_CHECKING
 
 import click
 
@@ -11,9 +10,7 @@ from fofoca_cli.names import SITE
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.plain_text import printable
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 KEY = "KEY"
 RESTART_S = 180.0

@@ -3,6 +3,7 @@
 import os
 import sys
 from pathlib import Path
+lazy import tempfile
 
 import click
 
@@ -12,6 +13,19 @@ from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.repeated_commands import MODE_VARIABLE
 from node.base.plain_text import printable
 from node.host.slurm_commands import SLURM_COMMANDS
+lazy from fofoca_cli.commands.settings import format_fields
+lazy from fofoca_cli.slurm import settings_writer
+lazy from fofoca_cli.slurm.associations import AccountTree
+lazy from fofoca_cli.slurm_import import (
+    format_differences,
+    import_risks,
+    import_warnings,
+    remove_inactive_fields,
+    site_settings,
+)
+lazy from fofoca_cli.support.risk_prompt import TERMINAL
+lazy from node.containers.runtime import command_launcher
+lazy from node.host import public_programs
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"
@@ -31,8 +45,6 @@ def install(directory: Path) -> None:
     reported and left unchanged.
     """
     require_linux("`fofoca slurm install`", or_macos=True)
-    from node.host import public_programs
-
     try:
         directory.mkdir(parents=True, exist_ok=True)
         launchers = {PROGRAM: _install_launcher(directory.absolute())}
@@ -49,10 +61,6 @@ def install(directory: Path) -> None:
 
 
 def _install_launcher(directory: Path) -> Path | None:
-    import tempfile
-
-    from node.containers.runtime import command_launcher
-
     if os.environ.get(MODE_VARIABLE) == "off":
         return None
     if command_launcher.PACKAGED.exists():
@@ -74,18 +82,6 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     If a difference can kill or repeat jobs, the command asks on a terminal, and otherwise requires
     `--accept-risk slurm-differences`. Nothing is removed, and the command can be repeated.
     """
-    from fofoca_cli.commands.settings import format_fields
-    from fofoca_cli.slurm import settings_writer
-    from fofoca_cli.slurm.associations import AccountTree
-    from fofoca_cli.slurm_import import (
-        format_differences,
-        import_risks,
-        import_warnings,
-        remove_inactive_fields,
-        site_settings,
-    )
-    from fofoca_cli.support.risk_prompt import TERMINAL
-
     agents = connect.agents()
     tree = AccountTree(agents.list_settings().json())
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())

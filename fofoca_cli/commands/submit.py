@@ -12,6 +12,8 @@ from fofoca_cli.job_results import finish
 from fofoca_cli.options import job
 from fofoca_cli.support import connect
 from fofoca_cli.support.repeated_commands import require_own_process
+lazy from fofoca_cli.commands.schedule import create, summary
+lazy from fofoca_cli.workflow_file import submit_workflow
 
 
 @click.command(cls=job.JobCommand)
@@ -126,8 +128,6 @@ def _require_file(rerun: int | None, workflow: str | None) -> None:
 def _create_schedule(
     command: tuple[str, ...], given: dict[str, Any], times: dict[str, str | None], *, test_only: bool, as_json: bool
 ) -> None:
-    from fofoca_cli.commands.schedule import create, summary
-
     schedule_status = create(command, given, times, test=test_only)
     if as_json:
         output.print_json(schedule_status)
@@ -138,8 +138,6 @@ def _create_schedule(
 def _submit_workflow(
     path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool, rerun: int | None
 ) -> list[int]:
-    from fofoca_cli.workflow_file import submit_workflow
-
     for name, value in incompatible.items():
         if value:
             raise click.UsageError(f"--file cannot be combined with {name}.")

@@ -12,18 +12,13 @@ import signal
 import time
 from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+
+lazy import psutil
 
 from fofoca_cli.lab import layout, network
-from node.base.lazy_module import lazy_module
 from node.containers.runtime.lxc.paths import LXC_LOCKS
 from node.host import cgroups
 from node.host.cgroups.files import write
-
-if TYPE_CHECKING:
-    import psutil
-else:
-    psutil = lazy_module("psutil")  # commands that only import this module should start quickly
 
 KILL_TIMEOUT_S = 10.0
 POLL_S = 0.02

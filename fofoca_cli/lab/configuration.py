@@ -22,6 +22,7 @@ from node.config.new_host import new_host_config
 from node.host.accounts import NOBODY
 from node.host.mounts.memory_storage import is_in_memory
 from node.host.user_ranges import FIRST_USER_ID
+lazy from node.security import keys
 
 SEEDS_MAX = 3
 JOINS_PER_SEED = 9
@@ -109,8 +110,6 @@ def write_hosts(nodes: Iterable[LabNode]) -> None:
 
 
 def create_key() -> None:
-    from node.security import keys
-
     keys.create_key(layout.key_path())
 
 

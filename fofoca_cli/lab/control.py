@@ -38,6 +38,7 @@ from node.host import privileges
 from node.host.errors import HostError
 from node.images import upload
 from node.images.reference import HUB
+lazy from node.images.busybox import build_busybox_rootfs
 
 JOIN_TIMEOUT_S = 90.0
 STOP_TIMEOUT_S = 10.0
@@ -188,8 +189,6 @@ def heal() -> None:
 
 def import_busybox(lab: Lab) -> ImageDocument | None:
     """Build and import the `busybox` image from this machine's static busybox. Return None if there is none."""
-    from node.images.busybox import build_busybox_rootfs
-
     directory = layout.state_directory() / IMAGE
     try:
         build_busybox_rootfs(directory)

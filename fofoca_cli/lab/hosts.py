@@ -19,6 +19,8 @@ from fofoca_cli.lab.state import Lab, LabNode
 from node.base import lab_hints
 from node.base.own_modules import RUN_MODULE
 from node.host import cgroups
+lazy from node.containers.runtime.factory import lxc_problems
+lazy from node.ledger.managed_etcd.etcd_program import find_program
 
 DETACH_TIMEOUT_S = 90.0
 """The timeout for starting a detached process. This takes about a second unless the machine is very busy."""
@@ -66,15 +68,11 @@ def describe_node(number: int, endpoint: configuration.NodeEndpoint, isolated: b
 def _runtime(plan: LabPlan, isolated: bool) -> str:
     if plan.runtime != "auto":
         return plan.runtime
-    from node.containers.runtime.factory import lxc_problems
-
     return "lxc" if isolated and not lxc_problems() else "process"
 
 
 def has_etcd() -> bool:
     """Return whether the agents will find etcd on this machine."""
-    from node.ledger.managed_etcd.etcd_program import find_program
-
     return find_program() is not None
 
 

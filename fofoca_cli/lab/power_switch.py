@@ -14,14 +14,14 @@ import time
 from contextlib import suppress
 
 from fofoca_cli.lab.errors import LabBusy, LabFailure
+lazy from fofoca_cli.lab import control, state, status
+lazy from fofoca_cli.lab.host_process import detach
 
 RETRY_S = 0.2
 REQUEST_BYTES_MAX = 256
 
 
 def _switch(action: str, name: str) -> None:
-    from fofoca_cli.lab import control, state, status
-
     if action == "on":
         control.power_on(name)
     elif state.is_on(status.node_of(status.running(), name)):
@@ -57,8 +57,6 @@ def main(action: str, name: str, path: str) -> str | None:
             channel.connect(path)
             channel.sendall(f"{action} {name}".encode())
             return channel.makefile().read() or None
-        from fofoca_cli.lab.host_process import detach
-
         channel.bind(path)
         channel.listen()
         if os.fork() == 0:

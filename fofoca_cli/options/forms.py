@@ -26,6 +26,7 @@ from node.base.notation.job_syntax import (
 )
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
 from node.base.notation.timestamps import parse_timestamp
+lazy from fofoca_cli.options.rows import read_rows
 
 Reader = Callable[[Any, str], Any]
 
@@ -54,8 +55,6 @@ def _error_file(text: str, name: str) -> str:
 
 
 def _rows(path: str, name: str) -> dict[str, Any]:
-    from fofoca_cli.options.rows import read_rows  # csv is slow to import
-
     return read_rows(path, name)
 
 

@@ -26,6 +26,7 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 from node.base.notation.output_paths import missing_directory_warnings
+lazy from node.host.login_environment import login_environment
 
 
 def script_body(
@@ -84,8 +85,6 @@ def script_body(
         niceness=0,
     )
     if sys.platform == "linux":  # The login shell of another system would be wrong in the job.
-        from node.host.login_environment import login_environment
-
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
         submission = submission._replace(login=login_environment, niceness=niceness)
     other_components = [component.values for component in later_components]

@@ -22,6 +22,7 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.toml_files import read_toml
 from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
+lazy from fofoca_cli.compose.service import read_compose
 
 NON_OPTION_KEYS = ("name", "project", "command")
 COMPOSE_SUFFIXES = (".yaml", ".yml")
@@ -81,8 +82,6 @@ def _read(
 ) -> tuple[str, dict[str, Any], str, str, Sequence[str]]:
     """Return the service's name, option values, project, awaited condition and dependencies."""
     if all(path.lower().endswith(COMPOSE_SUFFIXES) for path in paths):
-        from fofoca_cli.compose.service import read_compose  # slow import that is rarely needed
-
         return read_compose(paths, name, project, copy_directories=copy_directories)
     if len(paths) > 1:
         raise CommandError(f"--file: Cannot merge {', '.join(paths)}. Only Compose files can be merged.")

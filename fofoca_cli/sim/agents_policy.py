@@ -2,22 +2,40 @@
 
 import sys
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy from msgspec.structs import replace
 
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import InvalidValue
 from scheduler.text_encoding import BadText, parse_json
-
-if TYPE_CHECKING:
-    from scheduler.model.settings import AnySetting
-    from sim.planning.cluster import NodeType
-    from sim.planning.scenario import Scenario
-    from sim.replay.agents_queue import AgentsQueue
-    from sim.results.validation import Validation
-    from sim.text_files import Findings
-    from sim.traces.batch_trace import BatchTrace
+lazy from node.api.schema.setting_fields import setting
+lazy from node.config import host_settings
+lazy from node.volumes import quota_setting
+lazy from scheduler.model.errors import InvalidSpec
+lazy from scheduler.model.setting_checks import check_setting
+lazy from scheduler.model.settings import (
+    DEFAULT_QOS,
+    KINDS,
+    AnySetting,
+    Partition,
+    Policy,
+    Preemption,
+    PreemptMode,
+    Reservation,
+)
+lazy from sim.planning.cluster import NodeType
+lazy from sim.planning.node_fit import oversized_jobs
+lazy from sim.planning.scenario import Scenario, partition_members
+lazy from sim.replay.agents_queue import AgentsQueue
+lazy from sim.replay.job_resolver import NOT_REQUEUED, TOO_LARGE, UNEQUAL_SHARES
+lazy from sim.replay.jobs import AGENTS
+lazy from sim.replay.workload import peak_processors
+lazy from sim.results.validation import Validation, compare_waits, validate
+lazy from sim.text_files import Findings, read_text
+lazy from sim.traces.batch import MEMORY_IGNORED
+lazy from sim.traces.batch_trace import BatchTrace
 
 EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
 NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
@@ -35,8 +53,6 @@ def read_settings(path: str | None) -> Settings:
     """Read a file with the output of `fofoca settings show --json`. Raises CommandError if the file is invalid."""
     if path is None:
         return ()
-    from sim.text_files import read_text
-
     try:
         return to_settings(parse_json(read_text(path)), path)
     except BadText as error:
@@ -47,13 +63,6 @@ def read_settings(path: str | None) -> Settings:
 
 def to_settings(entries: object, path: str) -> Settings:
     """Convert entries in the format of `GET /v1/settings` to the scheduler's setting objects."""
-    from node.api.schema.setting_fields import setting
-    from node.config import host_settings
-    from node.volumes import quota_setting
-    from scheduler.model.errors import InvalidSpec
-    from scheduler.model.setting_checks import check_setting
-    from scheduler.model.settings import KINDS
-
     if not isinstance(entries, list):
         raise CommandError(f"{path}: {EXPECTED}")
     settings: list[tuple[str, AnySetting]] = []
@@ -87,9 +96,6 @@ def validate_recorded_cluster(scenario: Scenario) -> Validation:
 
     Without a cluster, the pool has the peak number of processors that the trace records as being in use.
     """
-    from sim.replay.workload import peak_processors
-    from sim.results.validation import compare_waits, validate
-
     work = scenario.source.workload
     if not work.recorded_waits_s:
         return compare_waits(work, ())
@@ -106,8 +112,6 @@ def record_rejected_jobs(queue: AgentsQueue, source: BatchTrace, findings: Findi
 
 def record_dropped_jobs(counts: Mapping[str, int], findings: Findings) -> None:
     """Record the number of jobs that do not run for each reason."""
-    from sim.replay.job_resolver import NOT_REQUEUED, TOO_LARGE, UNEQUAL_SHARES
-
     for reason, count in counts.items():
         if reason in (TOO_LARGE, UNEQUAL_SHARES, NOT_REQUEUED):
             findings.leave_out(reason, count)
@@ -120,8 +124,6 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
 
     `nodes_option` is the command's option that describes nodes, and `on_nodes` is true if it was given.
     """
-    from sim.replay.jobs import AGENTS
-
     jobs = source.workload.details
     recorded = {"memory": source.knows_memory, "GPUs": any(job.gpus for job in jobs)}
     ignored = " and ".join(name for name, is_recorded in recorded.items() if is_recorded)
@@ -137,15 +139,11 @@ def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_opt
 
 def _lacks_memory_data(source: BatchTrace) -> bool:
     """Return whether the file has no memory data, as opposed to data that Slurm's configuration makes irrelevant."""
-    from sim.traces.batch import MEMORY_IGNORED
-
     return not source.knows_memory and MEMORY_IGNORED not in source.bad.assumed
 
 
 def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
     """Record the nodes that belong to no partition, such as a node type that was added only to the cluster file."""
-    from sim.planning.scenario import partition_members
-
     if scenario.cluster is None:
         return
     members = partition_members(scenario)
@@ -162,8 +160,6 @@ def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
 
 def note_split_jobs(source: BatchTrace, types: Sequence[NodeType]) -> None:
     """Record how many jobs without a node count fit on no single node."""
-    from sim.planning.node_fit import oversized_jobs
-
     work = source.workload
     if split := sum(not work.details[job].nodes for job in oversized_jobs(source, types) if work.details):
         source.bad.assume(
@@ -174,17 +170,11 @@ def note_split_jobs(source: BatchTrace, types: Sequence[NodeType]) -> None:
 
 
 def _refers_to_nodes(value: AnySetting) -> bool:
-    from scheduler.model.settings import Partition, Reservation
-
     return isinstance(value, Reservation) or (isinstance(value, Partition) and bool(value.constraints))
 
 
 def without_nodes(settings: Settings, findings: Findings) -> Settings:
     """Adapt settings to hypothetical nodes: every partition contains all nodes, and reservations are removed."""
-    from msgspec.structs import replace
-
-    from scheduler.model.settings import Partition, Reservation
-
     if node_settings := [name for name, value in settings if _refers_to_nodes(value)]:
         findings.assume(
             "settings that name nodes do not apply, so partitions contain all nodes and reservations are ignored",
@@ -201,8 +191,6 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
 
     Raises CommandError if a setting refers to nodes and `on_nodes` is false.
     """
-    from scheduler.model.settings import Preemption, PreemptMode, Reservation
-
     for _, value in settings:
         if isinstance(value, Preemption) and value.mode is PreemptMode.FREEZE and not value.freeze_timed:
             findings.assume(
@@ -228,8 +216,6 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
 
 def undefined_names(source: BatchTrace, settings: Settings) -> list[str]:
     """Return the accounts, QOS and licences of jobs that the settings lack, although they have others of that kind."""
-    from scheduler.model.settings import DEFAULT_QOS, Policy
-
     defined = {name.lower() for name, _ in settings}
     kinds = {name.partition("/")[0] for name in defined}
     if any(isinstance(value, Policy) and value.require_association for _, value in settings):

@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -14,13 +14,19 @@ from fofoca_cli.sim.overcommit import parse_ratios
 from fofoca_cli.sim.period import period_options, select_period
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.planning.compare import Replay
-    from sim.planning.ratio_advice import Trials
-    from sim.planning.scenario import Scenario
-    from sim.replay.overcommit import Ratios
-    from sim.results.lost_work import LostWork
+lazy from fofoca_cli.sim.loader import load_description
+lazy from fofoca_cli.sim.scenario_files import note_queue_assumptions
+lazy from sim.planning.compare import Replay, compare_once
+lazy from sim.planning.compare_report import Table, table_part
+lazy from sim.planning.ratio_advice import Trials, choose_ratios, describe_advice
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.verdict import verdict_of
+lazy from sim.replay.overcommit import NO_OVERCOMMIT, Ratios
+lazy from sim.results.lost_work import LostWork, cpu_use
+lazy from sim.results.measures import format_wait
+lazy from sim.results.report import page
+lazy from sim.results.validation import GOOD, validate
+lazy from sim.traces.batch import read_batch
 
 AUTO = "auto"
 CPU_RATIOS = "auto,1.5:1,2:1,4:1"
@@ -70,14 +76,6 @@ def overcommit(
     \b
     fofoca sim overcommit jobs.txt slurm.conf
     """
-    from fofoca_cli.sim.loader import load_description
-    from fofoca_cli.sim.scenario_files import note_queue_assumptions
-    from sim.planning.compare_report import Table, table_part
-    from sim.planning.ratio_advice import choose_ratios, describe_advice
-    from sim.results.lost_work import cpu_use
-    from sim.results.report import page
-    from sim.traces.batch import read_batch
-
     check_writable("--report", report)
     ratios = _parse_candidates(",".join(candidates)) if candidates else None
     description = load_description(cluster, settings=settings, as_operated=True)
@@ -116,8 +114,6 @@ def overcommit(
 
 def _parse_candidates(text: str) -> list[Ratios]:
     """Return the distinct ratios, starting with 1."""
-    from sim.replay.overcommit import NO_OVERCOMMIT
-
     ratios = parse_ratios(text)
     for pair in ratios:
         if isinstance(pair.memory, str) or any(ratio != AUTO and not _is_fixed(ratio) for ratio in pair):
@@ -134,10 +130,6 @@ def _is_fixed(ratio: float | str) -> bool:
 
 def _compare(recorded: Scenario, futures: dict[Ratios, Scenario]) -> Trials:
     """Compare each future with the ratio 1. Only the recorded cluster, which usually has that ratio, is validated."""
-    from sim.planning.compare import compare_once
-    from sim.replay.overcommit import NO_OVERCOMMIT
-    from sim.results.validation import validate
-
     schedules = dict(replay_each(futures))
     plain = schedules[NO_OVERCOMMIT]
     validation = validate(recorded.replay() if recorded.overcommits else plain)
@@ -148,9 +140,6 @@ def _compare(recorded: Scenario, futures: dict[Ratios, Scenario]) -> Trials:
 
 
 def _headline(recorded: Scenario, trials: Trials, best: Ratios, advice: Sequence[str]) -> str:
-    from sim.planning.verdict import verdict_of
-    from sim.results.validation import GOOD
-
     verdict = verdict_of(trials[best])
     clauses = [trial.future.overcommit_assumption for trial in trials.values()]
     if recorded.overcommits:
@@ -167,8 +156,6 @@ def _row(ratios: Ratios, replay: Replay, lost: LostWork, remark: str) -> dict[st
 
 
 def _cells(ratios: Ratios, replay: Replay) -> list[str]:
-    from sim.results.measures import format_wait
-
     costs = replay.costs
     counts = costs.slowed, costs.overruns, costs.evictions, costs.lost_core_s / 3600, costs.rejected
     times_s = costs.mean_turnaround_s, replay.mean_wait_s

@@ -8,9 +8,10 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
+lazy from msgspec.structs import replace
 
 from fofoca_cli.sim.inputs import ANY_SIZE, Command, print_findings
 from fofoca_cli.sim.overcommit import parse_ratios, read_scenario_failures
@@ -19,14 +20,24 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
 from scheduler.model.formatting import pluralize
-
-if TYPE_CHECKING:
-    from fofoca_cli.sim.description import Description
-    from sim.planning.cluster import NodeType
-    from sim.planning.scenario import Scenario
-    from sim.purchase.offers import Offer
-    from sim.replay.jobs import Schedule
-    from sim.traces.batch_trace import BatchTrace
+lazy from fofoca_cli.sim.compare_gaps import unsimulated_changes
+lazy from fofoca_cli.sim.description import Description
+lazy from fofoca_cli.sim.set_option import with_settings
+lazy from scheduler.model.errors import InvalidSpec
+lazy from scheduler.model.settings import Power
+lazy from scheduler.policy_loading import load_function
+lazy from sim.planning.cluster import NodeType, parse_node_type, warn_about_node_sizes
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.submit_rule import with_submit_rule
+lazy from sim.planning.sweep import sweep
+lazy from sim.purchase.future import after_removal
+lazy from sim.purchase.growth import busiest_period, grow, with_added_jobs
+lazy from sim.purchase.offers import Expansion, Offer
+lazy from sim.purchase.request import check_growth
+lazy from sim.replay.jobs import Schedule
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.batch_trace import BatchTrace
 
 _ADDITION = re.compile(r"([1-9][0-9]{0,5})x([A-Za-z0-9][A-Za-z0-9._-]{0,62})")
 
@@ -37,10 +48,10 @@ Changes = Mapping[str, Any]
 class Study(NamedTuple):
     """The cluster on which a history was recorded, and the proposed one. Create it with `begin_study`."""
 
-    recorded: Description
-    proposed: Description
+    recorded: "Description"
+    proposed: "Description"
     changes: Changes
-    offers: Sequence[Offer] = ()
+    offers: "Sequence[Offer]" = ()
     """The node types of --node-type."""
 
     def past(self, source: BatchTrace) -> Scenario:
@@ -63,15 +74,11 @@ class Study(NamedTuple):
 
     def gaps(self, past: Scenario, future: Scenario) -> list[str]:
         """Return the parts of the change that the replays lack."""
-        from fofoca_cli.sim.compare_gaps import unsimulated_changes
-
         return unsimulated_changes([self.recorded, self.proposed], past, future)
 
 
 def replay_each[Key](scenarios: Mapping[Key, Scenario]) -> Iterator[tuple[Key, Schedule]]:
     """Replay the scenarios in parallel with a progress bar, and yield their schedules as they finish."""
-    from sim.planning.sweep import sweep
-
     advance = progress_counter(len(scenarios))
     runs = [{"key": key} for key in scenarios]
     for run, result in sweep(runs, lambda run: {"schedule": scenarios[run["key"]].replay()}):
@@ -97,17 +104,15 @@ class Kind(NamedTuple):
     help: str
     phrase: str
     """The name of the change in a report, with {} for one value."""
-    on_description: Callable[[Description, Any], Description] | None = None
+    on_description: "Callable[[Description, Any], Description] | None" = None
     """Changes the settings or the configuration, before the history is read."""
-    on_scenario: Callable[[Scenario, Any, Study], Scenario] | None = None
+    on_scenario: "Callable[[Scenario, Any, Study], Scenario] | None" = None
     """Changes the inputs of the replay."""
     multiple: bool = False
     nargs: int = 1
 
 
 def _set(description: Description, values: Sequence[tuple[str, str]]) -> Description:
-    from fofoca_cli.sim.set_option import with_settings
-
     return with_settings(description, values)
 
 
@@ -119,10 +124,6 @@ def _overcommit(description: Description, text: str) -> Description:
 
 
 def _add(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
-    from msgspec.structs import replace
-
-    from sim.purchase.offers import Expansion, Offer
-
     known = {}
     for kind in study.proposed.nodes.types:
         for name in (kind.name, *(spec.name for spec in kind.specs())):
@@ -137,8 +138,6 @@ def _add(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
 
 
 def _remove(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
-    from sim.purchase.future import after_removal
-
     scenario = after_removal(scenario, parse_nodes(texts))
     if not scenario.processors:
         raise CommandError("--remove leaves no core for the jobs. Remove fewer nodes, or add some with --add.")
@@ -146,18 +145,12 @@ def _remove(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
 
 
 def _grow(scenario: Scenario, texts: Sequence[str], study: Study) -> Scenario:
-    from sim.purchase.growth import grow
-    from sim.purchase.request import check_growth
-
     growth = parse_growth(texts)
     check_growth(growth, scenario.source.workload)
     return scenario.with_workload(grow(scenario.source.workload, growth))
 
 
 def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenario:
-    from sim.purchase.growth import busiest_period, with_added_jobs
-    from sim.traces.batch import read_batch
-
     if not len(scenario.source.workload):
         raise CommandError("--add-jobs adds to a history of batch jobs, but there is none. Specify a TRACE.")
     for path in paths:
@@ -178,10 +171,6 @@ def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenari
 
 
 def _submit_rule(scenario: Scenario, name: str, study: Study) -> Scenario:
-    from scheduler.model.errors import InvalidSpec
-    from scheduler.policy_loading import load_function
-    from sim.planning.submit_rule import with_submit_rule
-
     try:
         rule = load_function(name, str(Path.cwd()), "submission rule", "job")
     except InvalidSpec as error:
@@ -200,8 +189,6 @@ def _sleep(description: Description, text: str) -> Description:
 
 
 def _boot(scenario: Scenario, text: str, study: Study) -> Scenario:
-    from scheduler.model.settings import Power
-
     boot_s = parse_duration(text, "--boot-time")
     power = dict(scenario.settings).get("power/default")
     if not isinstance(power, Power) or not power.enabled:
@@ -341,9 +328,6 @@ def parse_share(option: str, percent: str, examples: str) -> float:
 
 
 def read_node_type(text: str) -> NodeType:
-    from sim.planning.cluster import parse_node_type, warn_about_node_sizes
-    from sim.text_files import Findings
-
     findings = Findings("--node-type")
     try:
         parsed = parse_node_type(text)

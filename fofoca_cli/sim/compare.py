@@ -10,7 +10,6 @@ from contextlib import contextmanager
 from dataclasses import replace
 from math import isfinite
 from operator import itemgetter
-from typing import TYPE_CHECKING
 
 import click
 
@@ -24,11 +23,23 @@ from fofoca_cli.sim.plan import PROGRESS_S
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.support import connect, exit_codes
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.planning.compare import ClusterComparison
-    from sim.planning.scenario import Scenario
-    from sim.traces.batch_trace import BatchTrace
+lazy from fofoca_cli.sim.compare_sides import load_sides, with_recorded_accounts
+lazy from sim.planning.compare import ClusterComparison, compare_clusters, on_common_engine
+lazy from sim.planning.compare_report import (
+    affected_jobs,
+    comparison_document,
+    comparison_report,
+    describe_size,
+    method,
+    question,
+    summary_tables,
+)
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.verdict import verdict_of
+lazy from sim.purchase.offers import parse_offer
+lazy from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
+lazy from sim.traces.batch import MEMORY_IGNORED, SlurmRules, read_batch
+lazy from sim.traces.batch_trace import BatchTrace
 
 REFRESH_S = 0.5
 
@@ -83,13 +94,6 @@ def compare(
     fofoca sim compare DUMP live --set user/ana cpu_max=64
     fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
     """
-    from fofoca_cli.sim.compare_sides import load_sides
-    from sim.planning.compare import compare_clusters
-    from sim.planning.compare_report import comparison_document, comparison_report, describe_size
-    from sim.planning.verdict import verdict_of
-    from sim.purchase.offers import parse_offer
-    from sim.traces.batch import SlurmRules, read_batch
-
     if after is None and not changes:
         raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
     if type_texts and "add" not in changes:
@@ -144,11 +148,6 @@ def _prices(study: Study) -> list[tuple[float, float]]:
 
 def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
     """Return the history on each cluster, and record the assumptions."""
-    from fofoca_cli.sim.compare_sides import with_recorded_accounts
-    from sim.planning.compare import on_common_engine
-    from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
-    from sim.traces.batch import MEMORY_IGNORED
-
     source.bad.check_share()
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
     descriptions = with_recorded_accounts([study.recorded, study.proposed], source)
@@ -219,8 +218,6 @@ def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
 
 
 def _print(comparison: ClusterComparison, headline: str, before: str, after: str) -> None:
-    from sim.planning.compare_report import affected_jobs, method, question, summary_tables
-
     print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline}")
     for line in affected_jobs(comparison):
         print(line)

@@ -6,6 +6,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import NamedTuple
 
+lazy from msgspec.structs import replace
+
 from fofoca_cli.sim.changes import Changes, Study, begin_study, describe_changes
 from fofoca_cli.sim.compare_builtin import with_builtin_scheduler
 from fofoca_cli.sim.compare_gaps import describe_differences
@@ -121,8 +123,6 @@ def _is_cluster_file(description: Description) -> bool:
 
 def _with_inherited_rules(after: Description, before: Description) -> Description:
     """Give a cluster file, which cannot contain settings, those of a slurm.conf or a snapshot."""
-    from msgspec.structs import replace
-
     settings = dict(before.settings)
     labels = [{NODE: spec.name, **labels_of(spec)} for spec in before.nodes.specs]
     for name, setting in before.settings:

@@ -4,14 +4,12 @@ import sys
 import zlib
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.text_files import Findings
+lazy from sim.text_files import Findings
 
 ANY_SIZE = 1 << 30
 """The number of processors with which a reader skips no job as too large."""

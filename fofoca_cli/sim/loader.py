@@ -4,6 +4,8 @@ import re
 from collections import Counter
 from pathlib import Path
 
+lazy from msgspec.structs import replace
+
 from fofoca_cli.sim import snapshot_client
 from fofoca_cli.sim.agents_policy import read_settings, to_settings
 from fofoca_cli.sim.description import Description
@@ -115,8 +117,6 @@ def describe_site(site: SlurmSite, findings: Findings) -> Description:
 
 def describe_live(live: Live, findings: Findings, *, omits_drained: bool = False) -> Description:
     """Describe a snapshot. If its nodes are configured differently, the most common configuration applies."""
-    from msgspec.structs import replace
-
     drained = [node.node for node in live.nodes if node.report is not None and node.report.draining]
     if omits_drained:
         live = replace(live, states=live.states | dict.fromkeys(drained, "drained"))

@@ -6,6 +6,8 @@ from typing import Any
 import click
 
 from fofoca_cli.sim.progress import check_writable, open_result
+lazy from sim.replay.workload import lublin as draw
+lazy from sim.traces.swf import write_swf
 
 
 @click.group(short_help="Generate a synthetic workload.")
@@ -28,9 +30,6 @@ def lublin(output: str, processors: int, **options: Any) -> None:
     Many job sizes are powers of two, run times depend on size, and arrivals follow a daily cycle. Replay the trace with
     `fofoca sim run OUT.swf`.
     """
-    from sim.replay.workload import lublin as draw
-    from sim.traces.swf import write_swf
-
     check_writable("--output", output)
     work = draw(processors=processors, **options)
     with open_result(output) as out:

@@ -4,7 +4,7 @@ import itertools
 from collections.abc import Callable, Sequence
 from operator import attrgetter
 from statistics import fmean
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fofoca_cli.output import print_json, print_table
 from fofoca_cli.sim import overcommit
@@ -12,11 +12,15 @@ from fofoca_cli.sim.inputs import findings_document, format_findings, print_find
 from fofoca_cli.sim.overcommit import PodOptions
 from fofoca_cli.sim.progress import check_writable, open_result, watching
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.replay.nodes import NodeSpec
-    from sim.replay.tasks import PlacementOutcome
-    from sim.text_files import Findings
+lazy from fofoca_cli.sim.loader import load_nodes
+lazy from sim.replay.nodes import NodeSpec
+lazy from sim.replay.policies import check_policy
+lazy from sim.replay.tasks import PlacementOutcome, inflate, place, visit, write_csv
+lazy from sim.results.report import placement_report
+lazy from sim.tables import first_lines
+lazy from sim.text_files import Findings
+lazy from sim.traces.history import matches_format, read_tasks
+lazy from sim.traces.openb import read_nodes, read_pods
 
 SEEDS_MAX = 1000
 FIGURES = {
@@ -30,8 +34,6 @@ FIGURES = {
 
 def place_on_nodes(nodes: str | None, cluster: str | None, policies: Sequence[str], options: PodOptions) -> bool:
     """Run the replays, print the results and write the output files. Return False if a run was interrupted."""
-    from sim.replay.policies import check_policy
-
     for policy in policies:
         check_policy(policy)
     if not 1 <= options.seeds <= SEEDS_MAX:
@@ -60,9 +62,6 @@ def place_on_nodes(nodes: str | None, cluster: str | None, policies: Sequence[st
 
 
 def _write_files(runs: dict[str, list[PlacementOutcome]], options: PodOptions, *findings: Findings) -> None:
-    from sim.replay.tasks import write_csv
-    from sim.results.report import placement_report
-
     if options.report:
         # As in the terminal, an interrupted run counts only if it is the first of its policy.
         shown = [run for outcomes in runs.values() for run in outcomes if run.complete or run is outcomes[0]]
@@ -75,9 +74,6 @@ def _write_files(runs: dict[str, list[PlacementOutcome]], options: PodOptions, *
 
 
 def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[NodeSpec], Findings]:
-    from fofoca_cli.sim.loader import load_nodes
-    from sim.traces.openb import read_nodes
-
     if nodes is not None:
         return read_nodes(nodes, strict)
     assert cluster is not None
@@ -89,11 +85,6 @@ def _make_replay(
     pods: str, specs: list[NodeSpec], options: PodOptions
 ) -> tuple[Callable[[int], Sequence[Any]], Callable[..., PlacementOutcome], Findings]:
     """Return a function that gives the tasks for a seed, the function that replays them, and the file's findings."""
-    from sim.replay.tasks import inflate, place, visit
-    from sim.tables import first_lines
-    from sim.traces.history import matches_format, read_tasks
-    from sim.traces.openb import read_pods
-
     if options.arrivals == "trace":
         visits, findings = overcommit.read_visits(pods, options)
         return lambda _seed: visits, visit, findings

@@ -8,22 +8,26 @@ import itertools
 import os
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from fofoca_cli import output
 from fofoca_cli.sim.inputs import findings_document, format_findings, print_findings
 from fofoca_cli.sim.progress import open_result, watching
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.planning.scenario import Scenario
-    from sim.replay.nodes import NodeSpec
-    from sim.replay.outages import Outage
-    from sim.replay.overcommit import OvercommitResult, Ratios
-    from sim.replay.recorded import Recordings
-    from sim.replay.tasks import Visit, Watch
-    from sim.replay.usage import Usage
-    from sim.text_files import Findings
+lazy from sim.errors import BadValue
+lazy from sim.planning.scenario import Scenario
+lazy from sim.replay.nodes import NodeSpec
+lazy from sim.replay.outages import Outage, by_rate, parse_rate, read_outages
+lazy from sim.replay.overcommit import OvercommitResult, Ratios, check_ratios, fill, overcommit
+lazy from sim.replay.overcommit_rules import EXPECTED, parse_amount
+lazy from sim.replay.recorded import Recordings
+lazy from sim.replay.tasks import MeasuredVisit, Visit, Watch, write_csv
+lazy from sim.replay.usage import TraceUsage, Usage, parse_model, read_series
+lazy from sim.results.report import overcommit_report
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch_trace import SECONDS_SINCE_1970
+lazy from sim.traces.history import read_tasks
+lazy from sim.traces.machines import read_machines
 
 AUTO_COMPARISON = "auto,1,2:1,4:1,6:1,5sigma,p99,5sigma+p99"
 """The ratios and rules that are compared when the option is just `--overcommit auto`."""
@@ -66,9 +70,6 @@ class PodOptions(NamedTuple):
 
 def play(specs: Sequence[NodeSpec], node_findings: Findings, policies: Sequence[str], options: PodOptions) -> bool:
     """Run every policy at every ratio, print the results and write the files. Return False after Ctrl-C."""
-    from sim.replay.tasks import write_csv
-    from sim.results.report import overcommit_report
-
     replay, total, files = _make_replay(specs, options)
     text = "1" if options.overcommit is None else options.overcommit.strip()
     results: list[OvercommitResult] = []
@@ -93,8 +94,6 @@ def _make_replay(
     specs: Sequence[NodeSpec], options: PodOptions
 ) -> tuple[Callable[..., OvercommitResult], int, list[Findings]]:
     """Return a function that replays a policy at some ratios, the total of its progress, and the inputs' findings."""
-    from sim.replay.overcommit import fill, overcommit
-
     if options.pods is None:
         source, findings = _recordings(options.usage or "", options.seed)
         until_s = options.days * DAY_S
@@ -117,8 +116,6 @@ def _make_replay(
 
 def read_visits(path: str, options: PodOptions) -> tuple[list[Visit], Findings]:
     """Read tasks that arrive and leave, and record the period over which averages are taken."""
-    from sim.traces.history import read_tasks
-
     visits, findings = read_tasks(path, options.mapping, options.strict)
     span = output.duration(visits[-1].arrive_s - visits[0].arrive_s)
     findings.assume(f"averages cover {span}, from the first arrival to the last")
@@ -130,10 +127,6 @@ def parse_ratios(text: str) -> list[Ratios]:
 
     Each item is CPU:MEMORY or a single value. A single ratio applies to both resources, and a single rule only to CPU.
     """
-    from sim.errors import BadValue
-    from sim.replay.overcommit import Ratios, check_ratios
-    from sim.replay.overcommit_rules import EXPECTED, parse_amount
-
     parsed = []
     for part in text.split(","):
         cpu, colon, memory = part.strip().partition(":")
@@ -156,10 +149,6 @@ def parse_ratios(text: str) -> list[Ratios]:
 
 def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tuple[Usage | None, list[Findings]]:
     """Return the usage source that --usage selects (a file, a directory, the trace or a model) and its findings."""
-    from sim.replay.tasks import MeasuredVisit
-    from sim.replay.usage import TraceUsage, parse_model, read_series
-    from sim.text_files import Findings
-
     if text is None:
         return None, []
     if not text:
@@ -182,9 +171,6 @@ def read_usage(text: str | None, seed: int, visits: Sequence[Visit] = ()) -> tup
 
 
 def _recordings(directory: str, seed: int) -> tuple[Recordings, Findings]:
-    from sim.replay.recorded import Recordings
-    from sim.traces.machines import read_machines
-
     machines, findings = read_machines(directory)
     print_findings(findings, rows="files")
     return Recordings(machines, seed), findings
@@ -197,9 +183,6 @@ def read_failures(
 
     Also return the findings.
     """
-    from sim.replay.outages import by_rate, parse_rate, read_outages
-    from sim.text_files import Findings
-
     if text is None:
         return [], []
     if "=" in text and not os.path.exists(text):
@@ -213,8 +196,6 @@ def read_failures(
 
 def read_scenario_failures(scenario: Scenario, text: str | None, seed: int) -> tuple[list[Outage], list[Findings]]:
     """Read or generate the outages of a scenario's hosts. Dates are converted to the trace's relative time."""
-    from sim.traces.batch_trace import SECONDS_SINCE_1970
-
     if text is None:
         return [], []
     submit_s = scenario.source.workload.submit_s

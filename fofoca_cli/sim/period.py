@@ -1,7 +1,6 @@
 """The options --since and --until, which select a period of a job history."""
 
 from math import inf
-from typing import TYPE_CHECKING
 
 import click
 
@@ -9,9 +8,9 @@ from fofoca_cli.sim.inputs import Command
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
-
-if TYPE_CHECKING:
-    from sim.traces.batch_trace import BatchTrace
+lazy from sim.purchase.history import between
+lazy from sim.traces.batch_trace import BatchTrace
+lazy from sim.values import DayOrder, parse_timestamp_s
 
 FORMS = "a date such as 2026-03-01, or a time before the last submission such as 30d"
 
@@ -23,8 +22,6 @@ def period_options(command: Command) -> Command:
 
 def select_period(source: BatchTrace, since: str | None, until: str | None) -> BatchTrace:
     """Return the period as a history of its own. Raises CommandError if no job was submitted in it."""
-    from sim.purchase.history import between
-
     work = source.workload
     if since is None and until is None:
         return source
@@ -47,8 +44,6 @@ def select_period(source: BatchTrace, since: str | None, until: str | None) -> B
 
 def _time_s(option: str, text: str, source: BatchTrace) -> float:
     """Return a time relative to the first submission. Dates have the same time zone as those in a trace."""
-    from sim.values import DayOrder, parse_timestamp_s
-
     try:
         if text[-1:] in tuple("smhd"):
             return source.workload.submit_s[-1] - parse_duration(text, option)

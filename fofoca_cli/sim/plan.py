@@ -3,7 +3,7 @@
 import sys
 import textwrap
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -22,11 +22,20 @@ from fofoca_cli.sim.scenario_files import Inputs, read_inputs
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
-
-if TYPE_CHECKING:
-    from sim.purchase.request import PurchaseRequest
-    from sim.purchase.result import PurchasePlan
-    from sim.text_files import Findings
+lazy from sim.planning.cluster import warn_about_node_sizes
+lazy from sim.planning.loads import RESOURCE_LABELS
+lazy from sim.purchase.live import TREND_DAYS_MIN, service_trend
+lazy from sim.purchase.offers import parse_offer
+lazy from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
+lazy from sim.purchase.planner import plan_purchase
+lazy from sim.purchase.report import purchase_report
+lazy from sim.purchase.request import GROWTH_MAX, PurchaseRequest, parse_wait_target
+lazy from sim.purchase.result import PurchasePlan
+lazy from sim.purchase.summary import summary
+lazy from sim.replay.jobs import rare_garbage_collection
+lazy from sim.replay.outages import parse_rate
+lazy from sim.results.validation import GOOD
+lazy from sim.text_files import Findings
 
 RECORDED = "recorded"
 PROGRESS_S = 10.0
@@ -115,10 +124,6 @@ def plan(
     fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
         --node-type cpu:cpu=64,memory=256G,price=9000 --node-type gpu:cpu=32,memory=512G,gpus=4,price=60000
     """
-    from sim.purchase.offers import parse_offer
-    from sim.purchase.request import PurchaseRequest, parse_wait_target
-    from sim.replay.outages import parse_rate
-
     no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
     if not target_texts and budget is None and files["trace"]:
         raise no_goal
@@ -174,9 +179,6 @@ def _require_feasible(result: PurchasePlan) -> None:
 
 
 def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
-    from sim.purchase.planner import plan_purchase
-    from sim.replay.jobs import rare_garbage_collection
-
     with progress_line(PROGRESS_S) as show, rare_garbage_collection():
         shares: list[float] = []
 
@@ -189,9 +191,6 @@ def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[fl
 
 
 def _check_offers(request: PurchaseRequest) -> Findings:
-    from sim.planning.cluster import warn_about_node_sizes
-    from sim.text_files import Findings
-
     findings = Findings("--node-type")
     warn_about_node_sizes([offer.node for offer in request.offers], findings)
     return findings
@@ -200,9 +199,6 @@ def _check_offers(request: PurchaseRequest) -> Findings:
 def _write_results(
     result: PurchasePlan, name: str, findings: Sequence[Findings], report: str | None, as_json: bool
 ) -> None:
-    from sim.purchase.report import purchase_report
-    from sim.results.validation import GOOD
-
     print_validation(result.validation)
     if result.recorded and result.recorded.is_used and result.validation.verdict != GOOD:
         print("validation: The plan therefore starts from the recorded waits.", file=sys.stderr)
@@ -227,8 +223,6 @@ def _write_results(
 
 def _print_cautions(result: PurchasePlan) -> None:
     """Print the summary's cautions to stderr, and its first line if the plan misses the targets."""
-    from sim.purchase.summary import summary
-
     _, first_section = summary(result)[0]
     for number, line in enumerate(first_section.splitlines()):
         if line.startswith("Caution: ") or (
@@ -238,10 +232,6 @@ def _print_cautions(result: PurchasePlan) -> None:
 
 
 def _print_plan(result: PurchasePlan) -> None:
-    from sim.planning.loads import RESOURCE_LABELS
-    from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
-    from sim.purchase.summary import summary
-
     def format_table(table: Table) -> str:
         return "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
 
@@ -266,9 +256,6 @@ def _confidence(text: str) -> float:
 
 def _with_service_growth(request: PurchaseRequest, text: str | None, inputs: Inputs) -> PurchaseRequest:
     """Set the growth of services. Without batch jobs, it defaults to --growth, and then to the recorded trend."""
-    from sim.purchase.live import TREND_DAYS_MIN, service_trend
-    from sim.purchase.request import GROWTH_MAX
-
     if not len(inputs.scenario.source.workload):
         if inputs.live_history is None:
             inputs.findings[0].assume("batch jobs are not planned, because there is no TRACE, --target or --budget")

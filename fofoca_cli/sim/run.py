@@ -8,7 +8,7 @@ import os
 from collections import Counter
 from collections.abc import Sequence
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -29,15 +29,23 @@ from fofoca_cli.sim.progress import check_writable, open_result, watching
 from fofoca_cli.support import exit_codes as failures
 from fofoca_cli.support.exit_codes import CommandError
 from scheduler.model.job_id import NODE_NUMBER_MAX
-
-if TYPE_CHECKING:
-    from sim.planning.compare import ClusterComparison
-    from sim.planning.scenario import Scenario
-    from sim.replay.jobs import Schedule
-    from sim.results.validation import Validation
-    from sim.text_files import Findings
-    from sim.traces.batch_trace import BatchTrace
-
+lazy from fofoca_cli.sim.loader import load_description
+lazy from fofoca_cli.sim.nodes import place_on_nodes
+lazy from sim.agents.many_homes import HA_HOSTS_MIN, ManyHomesConfig
+lazy from sim.planning.compare import ClusterComparison, compare_once
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.trials import overcommit_figures
+lazy from sim.planning.verdict import verdict_of
+lazy from sim.replay.engines import FOFOCA_QUEUE, format_features
+lazy from sim.replay.jobs import AGENTS, Schedule, check_policy
+lazy from sim.results.measures import Summary, summarise, write_csv
+lazy from sim.results.report import batch_report
+lazy from sim.results.validation import Validation, validate
+lazy from sim.results.waits import waits_columns, waits_table, warn_about_long_tail
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.batch_trace import BatchTrace
+lazy from sim.traces.swf import write_swf
 
 # Options that apply to only one of the two kinds of trace.
 BATCH_OPTIONS = (
@@ -187,8 +195,6 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
             f"--usage: {usage!r} is not a directory of machine recordings. "
             "Specify such a directory, or add --pods PODS.csv."
         )
-    from fofoca_cli.sim.nodes import place_on_nodes
-
     return place_on_nodes(nodes, cluster, policies or ("best-fit",), PodOptions(pods, **options))
 
 
@@ -225,13 +231,6 @@ def _batch(
     until: str | None = None,
     **files: str | None,
 ) -> bool:
-    from sim.planning.scenario import Scenario
-    from sim.replay.jobs import AGENTS, check_policy
-    from sim.results.validation import validate
-    from sim.results.waits import warn_about_long_tail
-    from sim.text_files import Findings
-    from sim.traces.batch import read_batch
-
     if trace is None:
         raise CommandError("There is nothing to replay. Specify a TRACE, such as an SWF file.")
     for policy in policies:
@@ -272,8 +271,6 @@ def _batch(
 
 
 def _compare_with_recorded(schedule: Schedule, scenario: Scenario, study: Study) -> ClusterComparison | None:
-    from sim.planning.compare import compare_once
-
     if not schedule.complete:
         return None
     recorded = study.past(scenario.source)
@@ -308,8 +305,6 @@ def _study(
         return None
     if processors is not None:
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
-    from fofoca_cli.sim.loader import load_description
-
     changes = {
         name: value for name, value in (("overcommit", overcommit), ("placement", placement)) if value is not None
     }
@@ -328,8 +323,6 @@ def _gossip_s(text: str) -> float:
 
 def _through_agents(scenario: Scenario, findings: Findings, gossip: str, **options: Any) -> Scenario:
     """Return the scenario for the agent simulation, and record its assumptions."""
-    from sim.agents.many_homes import HA_HOSTS_MIN, ManyHomesConfig
-
     if gossip == "real":
         config = ManyHomesConfig(real_gossip=True, **options)
     else:
@@ -349,9 +342,6 @@ def _write_files(
     validation: Validation,
     placements: Placements,
 ) -> None:
-    from sim.results.measures import write_csv
-    from sim.traces.swf import write_swf
-
     for schedule, nodes in zip(schedules, placements, strict=False):
         label = schedule.policy if len(schedules) > 1 else ""
         if files["schedule"]:
@@ -361,9 +351,6 @@ def _write_files(
             with open_result(files["csv"], label) as out:
                 write_csv(out, schedule, nodes)
     if files["report"]:
-        from sim.results.report import batch_report
-        from sim.results.waits import waits_columns, waits_table
-
         with open_result(files["report"]) as out:
             columns = waits_columns(schedules)
             note_lines = format_findings(*findings, rows="jobs")
@@ -381,11 +368,6 @@ def _print(
     validation: Validation,
     comparison: ClusterComparison | None,
 ) -> None:
-    from sim.planning.trials import overcommit_figures
-    from sim.planning.verdict import verdict_of
-    from sim.replay.engines import FOFOCA_QUEUE, format_features
-    from sim.results.measures import Summary, summarise
-
     summaries = [summarise(schedule) for schedule in schedules]
     engines = [scenario.engine.name for scenario in scenarios[: len(schedules)]]
     if as_json:

@@ -1,7 +1,7 @@
 """`fofoca sim rush`: replay a morning rush of sites, and find the number of hosts that it needs."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -9,9 +9,7 @@ from fofoca_cli import output
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.notation.quantities import parse_duration, parse_size
 from scheduler.model.formatting import pluralize
-
-if TYPE_CHECKING:
-    from sim.agents.site_rush import Rush, RushResult
+lazy from sim.agents.site_rush import Rush, RushResult, fewest_hosts, replay
 
 HOSTS_MAX = 100
 DURATION_MAX_S = 3600.0
@@ -41,8 +39,6 @@ def rush(host_memory: str, hosts: int | None, as_json: bool, **load: Any) -> Non
     Every site is visited once at night, and is then frozen. The model covers memory without swap, and not CPU. The exit
     code is 1 if requests fail in the last replay.
     """
-    from sim.agents.site_rush import fewest_hosts, replay
-
     scenario = _read_rush(**load)
     sizes = [parse_size(text.strip(), "--host-memory") for text in host_memory.split(",")]
     if len(sizes) > 1 and hosts is not None:
@@ -67,8 +63,6 @@ def rush(host_memory: str, hosts: int | None, as_json: bool, **load: Any) -> Non
 
 
 def _read_rush(peak: str, idle: str, limit: str, arrival: str, growth: str, **counts: Any) -> Rush:
-    from sim.agents.site_rush import Rush
-
     scenario = Rush(
         limit_bytes=parse_size(limit, "--limit"),
         idle_bytes=parse_size(idle, "--idle"),

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Sequence
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from fofoca_cli.sim.agents_policy import (
     note_split_jobs,
@@ -16,25 +16,31 @@ from fofoca_cli.sim.period import select_period
 from fofoca_cli.sim.progress import open_result
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from scheduler.home.history import EndedTask
-    from sim.planning.live_snapshot import Live
-    from sim.planning.scenario import Scenario
-    from sim.purchase.offers import Offer
-    from sim.text_files import Findings
-    from sim.traces.batch_trace import BatchTrace
+lazy from fofoca_cli.commands.history import TaskExport
+lazy from fofoca_cli.sim.loader import load_description
+lazy from scheduler.home.history import EndedTask
+lazy from sim.planning.live_snapshot import Live
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.verdict import describe_gaps
+lazy from sim.purchase.live import unserved_jobs, with_excess_waiting
+lazy from sim.purchase.offers import Offer
+lazy from sim.replay.jobs import AGENTS
+lazy from sim.replay.workload import Workload
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.batch_trace import BatchTrace
+lazy from sim.traces.history import write_history
 
 
 class Inputs(NamedTuple):
     """The existing cluster with its history, a name for it, and the diagnostics of the inputs."""
 
-    scenario: Scenario
+    scenario: "Scenario"
     name: str
-    findings: list[Findings]
-    live_history: tuple[Live, Sequence[EndedTask]] | None
+    findings: "list[Findings]"
+    live_history: "tuple[Live, Sequence[EndedTask]] | None"
     """The snapshot and the finished tasks, if the history is that of the live cluster."""
-    proposed: Scenario | None
+    proposed: "Scenario | None"
     """The cluster after the changes, if there are any."""
     caveats: Sequence[str] = ()
 
@@ -78,9 +84,6 @@ def read_inputs(
     until: str | None = None,
 ) -> Inputs:
     """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
-    from fofoca_cli.sim.loader import load_description
-    from sim.traces.batch import read_batch
-
     _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
     description = load_description(
         slurm_conf or cluster,
@@ -110,10 +113,6 @@ def read_inputs(
 
 
 def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence[EndedTask]] | None) -> Inputs:
-    from sim.planning.verdict import describe_gaps
-    from sim.purchase.live import with_excess_waiting
-    from sim.replay.jobs import AGENTS
-
     description = study.recorded
     live = description.live
     findings = description.findings
@@ -173,8 +172,6 @@ def _check_options(
 
 
 def _finished_tasks(findings: Findings) -> list[EndedTask]:
-    from fofoca_cli.commands.history import TaskExport
-
     agents = connect.agents()
     export = TaskExport(agents)
     tasks = list(export.tasks(node["name"] for node in agents.list_nodes().json()))
@@ -186,13 +183,6 @@ def _finished_tasks(findings: Findings) -> list[EndedTask]:
 
 
 def _history(tasks: Sequence[EndedTask], live: Live | None, strict: bool) -> BatchTrace:
-    from sim.purchase.live import unserved_jobs
-    from sim.replay.workload import Workload
-    from sim.text_files import Findings
-    from sim.traces.batch import read_batch
-    from sim.traces.batch_trace import BatchTrace
-    from sim.traces.history import write_history
-
     if not any(task.kind == "batch" and task.started_unix_s for task in tasks):
         return BatchTrace(Workload("history"), 0, Findings("history"), {})
     with TemporaryDirectory() as directory:

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,15 +18,22 @@ from fofoca_cli.sim.period import period_options, select_period
 from fofoca_cli.sim.progress import check_writable, open_result, watching
 from fofoca_cli.support import exit_codes as failures
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
-    from sim.planning.cluster import Cluster
-    from sim.planning.scenario import Scenario
-    from sim.planning.site import Alternative
-    from sim.replay.jobs import Schedule
-    from sim.traces.batch import SlurmRules
-    from sim.traces.batch_trace import BatchTrace
+lazy from fofoca_cli.sim.loader import describe_site
+lazy from fofoca_cli.sim.slurm_site import import_site
+lazy from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
+lazy from scheduler.settings.store import ENTRIES_MAX
+lazy from sim.planning.cluster import Cluster, format_rules, format_types
+lazy from sim.planning.compare import compare_once
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.site import BASELINE, Alternative, build_alternatives
+lazy from sim.planning.verdict import verdict_of
+lazy from sim.replay.jobs import Schedule
+lazy from sim.results.report import batch_report
+lazy from sim.results.validation import UNRELIABLE, validate
+lazy from sim.results.waits import rows_of, waits_columns, waits_table, warn_about_long_tail
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import SlurmRules, read_batch
+lazy from sim.traces.batch_trace import BatchTrace
 
 
 @click.command(short_help="Import a Slurm site and replay its history.")
@@ -68,11 +75,6 @@ def site(
     \b
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
     """
-    from fofoca_cli.sim.loader import describe_site
-    from fofoca_cli.sim.slurm_site import import_site
-    from sim.text_files import Findings
-    from sim.traces.batch import read_batch
-
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
     if dump is None and (changes or since or until):
@@ -92,9 +94,6 @@ def site(
 
 
 def _write(directory: Path, cluster: Cluster, rules: SlurmRules, settings: list[dict[str, Any]]) -> None:
-    from scheduler.settings.store import ENTRIES_MAX
-    from sim.planning.cluster import format_rules, format_types
-
     try:
         directory.mkdir(parents=True, exist_ok=True)
         cluster_path = _write_new(directory / "cluster.toml", f"{format_rules(rules)}\n{format_types(cluster.types)}")
@@ -123,11 +122,6 @@ def _write_new(path: Path, text: str) -> Path:
 
 def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json: bool, report: str | None) -> bool:
     """Replay the jobs unchanged and in each scenario. Return False if the replay was interrupted."""
-    from sim.planning.site import BASELINE, Alternative, build_alternatives
-    from sim.results.report import batch_report
-    from sim.results.validation import UNRELIABLE, validate
-    from sim.results.waits import rows_of, waits_columns, waits_table, warn_about_long_tail
-
     if slurm_site.counts_memory and not source.knows_memory:
         source.bad.assume("the dump has no AllocTRES column, so memory and GPUs are ignored")
     baseline, *variants = build_alternatives(source, study.recorded.nodes, study.recorded.settings)
@@ -173,9 +167,6 @@ def _answers(
     study: Study, past: Scenario, recorded: Schedule, variants: Sequence[Alternative]
 ) -> tuple[dict[str, str], list[Schedule]]:
     """Return the headline for each question, and all schedules. After Ctrl-C, the unfinished ones are missing."""
-    from sim.planning.compare import compare_once
-    from sim.planning.verdict import verdict_of
-
     played: dict[str, Schedule] = {}
     with suppress(KeyboardInterrupt):  # The last variant is the slowest, so it starts first.
         played.update(replay_each({variant.name: variant.scenario for variant in reversed(variants)}))

@@ -4,7 +4,7 @@ import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -26,19 +26,29 @@ from fofoca_cli.sim.inputs import ANY_SIZE, filter_option, findings_document, pr
 from fofoca_cli.sim.period import period_options, select_period
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
-
-if TYPE_CHECKING:
-    from sim.planning.cluster import Cluster, NodeType
-    from sim.planning.scenario import Scenario
-    from sim.planning.sizing import Judge, Sizing, Trial
-    from sim.planning.targets import Target
-    from sim.planning.trials import BatchInputs
-    from sim.planning.verdict import Verdict
-    from sim.replay.agents_queue import AgentsQueue
-    from sim.results.lost_work import LostWork
-    from sim.results.validation import Validation
-    from sim.text_files import Findings
-    from sim.traces.batch_trace import BatchTrace
+lazy from fofoca_cli.sim.description import Description
+lazy from sim.errors import BadValue, TargetsNotMet
+lazy from sim.planning.cluster import Cluster, NodeType, warn_about_node_sizes
+lazy from sim.planning.compare import compare_once
+lazy from sim.planning.node_fit import describe_oversized, needs_larger_nodes
+lazy from sim.planning.scenario import Scenario, default_policy
+lazy from sim.planning.sizing import Judge, Sizing, Trial
+lazy from sim.planning.sizing import size as search
+lazy from sim.planning.sweep import parallel_map
+lazy from sim.planning.targets import Target, parse_target
+lazy from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES, BatchInputs, NodeInputs
+lazy from sim.planning.verdict import Verdict, describe_failed_validation, describe_gaps, describe_overload, verdict_of
+lazy from sim.purchase.useful_offers import ample_count
+lazy from sim.replay.agents_queue import AgentsQueue
+lazy from sim.replay.engines import PLANNER
+lazy from sim.replay.job_resolver import Oversized
+lazy from sim.replay.jobs import AGENTS, check_policy
+lazy from sim.results.lost_work import NO_LOSS, LostWork
+lazy from sim.results.validation import Validation
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.batch_trace import BatchTrace
+lazy from sim.traces.history import read_tasks
 
 RESAMPLES_MAX = 1000
 AMPLE = 1000
@@ -110,10 +120,6 @@ def size(
     With several priced node types, the command searches for the cheapest mix. Ctrl-C stops the search and prints the
     sizes tried so far (exit code 130).
     """
-    from sim.planning.targets import parse_target
-    from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES
-    from sim.planning.verdict import Verdict, describe_failed_validation
-
     _check_options(trace, pods, changes, has_types=bool(type_texts), has_period=bool(since or until))
     figures = BATCH_FIGURES if trace is not None else NODE_FIGURES
     targets = [parse_target(text, figures) for text in target_texts]
@@ -126,8 +132,6 @@ def size(
     config = study.proposed.config
     enlarged = [node_type.overcommitted(config) for node_type in types]
     if trace is not None:
-        from sim.traces.batch import read_batch
-
         source = select_period(read_batch(trace, ANY_SIZE, strong == "strong", strict, mapping), since, until)
         policy = policy or _default_policy(source, types, study, on_nodes=bool(type_texts))
         scenario = _scenario(source, policy, study)
@@ -175,9 +179,6 @@ def _search(
     as_json: bool,
     resamples: int,
 ) -> Sizing:
-    from sim.errors import TargetsNotMet
-    from sim.planning.sizing import size as search
-
     tried: list[Trial] = []
     try:
         with progress_line() as show:
@@ -208,9 +209,6 @@ def _check_options(trace: str | None, pods: str | None, changes: Changes, *, has
 
 
 def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings]:
-    from sim.planning.cluster import NodeType, warn_about_node_sizes
-    from sim.text_files import Findings
-
     if not texts and needed:
         raise CommandError("--pods requires --node-type, such as --node-type big:cpu=64,memory=256G.")
     parsed = list(map(read_node_type, texts))
@@ -232,8 +230,6 @@ def _types(texts: Sequence[str], needed: bool) -> tuple[list[NodeType], Findings
 
 
 def _validate(source: BatchTrace, policy: str) -> Validation:
-    from sim.planning.scenario import Scenario
-
     validation = validate_recorded_cluster(Scenario(source, policy="easy"))
     if source.workload.recorded_waits_s and policy == "fofoca":
         print(
@@ -249,9 +245,6 @@ def _has_speeds(types: Sequence[NodeType]) -> bool:
 
 
 def _default_policy(source: BatchTrace, types: Sequence[NodeType], study: Study, *, on_nodes: bool) -> str:
-    from sim.planning.node_fit import needs_larger_nodes
-    from sim.planning.scenario import default_policy
-
     has_rules = study.proposed.settings or study.changes.keys() - {"growth"}
     if has_rules or (on_nodes and (_has_speeds(types) or needs_larger_nodes(source, types))):
         return "fofoca"
@@ -260,10 +253,6 @@ def _default_policy(source: BatchTrace, types: Sequence[NodeType], study: Study,
 
 def _study(settings: Settings, changes: Changes, *, on_nodes: bool) -> Study:
     """Return the study of a cluster that has no nodes yet."""
-    from fofoca_cli.sim.description import Description
-    from sim.planning.cluster import Cluster
-    from sim.text_files import Findings
-
     study = begin_study(Description(Cluster(()), Findings("--set"), settings), changes)
     if not on_nodes and study.proposed.ratio_changes != study.recorded.ratio_changes:
         raise CommandError("Overcommit applies to nodes. Add --node-type, such as big:cpu=64,memory=256G.")
@@ -273,9 +262,6 @@ def _study(settings: Settings, changes: Changes, *, on_nodes: bool) -> Study:
 
 
 def _scenario(source: BatchTrace, policy: str, study: Study) -> Scenario:
-    from sim.planning.scenario import Scenario
-    from sim.replay.jobs import AGENTS, check_policy
-
     check_policy(policy)
     config = study.proposed.config
     if policy != AGENTS and ("placement" in study.changes or config != study.recorded.config):
@@ -288,11 +274,6 @@ def _judge_changes(
     study: Study, source: BatchTrace, future: Scenario, nodes: Cluster, *, on_nodes: bool
 ) -> tuple[LostWork, Verdict]:
     """Return the work that the changes lose, and the verdict of a comparison with the same nodes without them."""
-    from sim.planning.compare import compare_once
-    from sim.planning.verdict import Verdict, describe_gaps, describe_overload, verdict_of
-    from sim.purchase.useful_offers import ample_count
-    from sim.results.lost_work import NO_LOSS
-
     past = future._replace(cluster=nodes, settings=study.recorded.settings, config=study.recorded.config)
     gaps = describe_gaps(study.gaps(past, future))
     past, future = (side._replace(settings=without_nodes(side.settings, source.bad)) for side in (past, future))
@@ -314,8 +295,6 @@ def _judge_changes(
 
 
 def _cluster_of(types: Sequence[NodeType], fleet: Sequence[int]) -> Cluster:
-    from sim.planning.cluster import Cluster
-
     return Cluster(tuple(node_type.with_count(count) for node_type, count in zip(types, fleet, strict=True)))
 
 
@@ -330,13 +309,6 @@ def _batch(
 
     With `on_nodes`, the agents' queue places jobs on individual nodes instead of a processor pool.
     """
-    from sim.errors import BadValue
-    from sim.planning.sweep import parallel_map
-    from sim.planning.trials import BatchInputs
-    from sim.purchase.useful_offers import ample_count
-    from sim.replay.engines import PLANNER
-    from sim.replay.jobs import AGENTS
-
     source = scenario.source
     policy = scenario.policy
     settings = scenario.settings
@@ -386,9 +358,6 @@ def _batch(
 
 def _count_rejected(source: BatchTrace, queue: AgentsQueue, types: Sequence[NodeType], *, on_nodes: bool) -> int:
     """Record and count the jobs that are rejected at any size. Raises CommandError if a size would be meaningless."""
-    from sim.planning.node_fit import describe_oversized
-    from sim.replay.job_resolver import Oversized
-
     refused = queue.refusals(source.workload)
     too_large = sum(count for reason, count in refused.items() if isinstance(reason, Oversized))
     if too_large and on_nodes:
@@ -408,9 +377,6 @@ def _unfit_types(
     source: BatchTrace, trials: BatchInputs, types: Sequence[NodeType], ample: Sequence[int], always_rejected: int
 ) -> list[int]:
     """Print and return the indexes of the types on which some jobs cannot run, however many nodes there are."""
-    from sim.planning.cluster import Cluster
-    from sim.planning.node_fit import describe_oversized
-
     note_split_jobs(source, types)
     unfit = []
     for index, node_type in enumerate(types):
@@ -432,10 +398,7 @@ def _nodes(
     inputs: Sequence[int],
     strict: bool,
 ) -> tuple[Judge, int, list[int], Findings]:
-    from sim.planning.sweep import parallel_map
-    from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
-    from sim.traces.history import read_tasks
 
     check_policy(policy)
     visits, findings = read_tasks(pods, mapping, strict)

@@ -8,6 +8,8 @@ import click
 from fofoca_cli.sim import snapshot_client
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
+lazy from sim.planning.cluster import format_snapshot
+lazy from sim.planning.live_snapshot import encode_live
 
 
 @click.command(short_help="Save a snapshot of the cluster and its jobs.")
@@ -24,9 +26,6 @@ def snapshot(output: str | None) -> None:
 
     If the output file ends in .toml, write an editable cluster file that contains only the live nodes.
     """
-    from sim.planning.cluster import format_snapshot
-    from sim.planning.live_snapshot import encode_live
-
     skipped: list[str] = []
     try:
         if output is not None and output.endswith(".toml"):

@@ -2,14 +2,12 @@
 
 import sys
 import time
-from typing import TYPE_CHECKING
 
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import ApiProblem, ClientError
-
-if TYPE_CHECKING:
-    from sim.planning.live_snapshot import Live
+lazy from scheduler.snapshot import NodeSnapshot
+lazy from sim.planning.live_snapshot import Live, decode_page, merge_pages
 
 PAGES_MAX = 100_000
 
@@ -19,9 +17,6 @@ def fetch_snapshot() -> Live:
 
     Raises CommandError if the caller is not an operator.
     """
-    from scheduler.snapshot import NodeSnapshot
-    from sim.planning.live_snapshot import Live, decode_page, merge_pages
-
     agents = connect.agents()
     nodes = agents.list_nodes().json()
     states = {str(node["name"]): str(node["state"]) for node in nodes}

@@ -5,7 +5,7 @@ from collections.abc import Mapping, Sequence
 from functools import partial
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 import click
 
@@ -25,18 +25,22 @@ from fofoca_cli.sim.overcommit import parse_ratios, read_usage
 from fofoca_cli.sim.progress import check_writable, progress_counter
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
+lazy from fofoca_cli.sim.description import Description
+lazy from fofoca_cli.sim.loader import included_files, load_description, load_nodes
+lazy from scheduler.policy_loading import policy_file
+lazy from sim.planning.cluster import Cluster
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.sweep import Parameters, Work, grid, key, read_results
+lazy from sim.planning.trials import BatchInputs, NodeInputs, batch_figures
+lazy from sim.replay.jobs import AGENTS, check_policy
+lazy from sim.text_files import Findings
+lazy from sim.traces.batch import read_batch
+lazy from sim.traces.history import read_tasks
 
-if TYPE_CHECKING:
-    from fofoca_cli.sim.description import Description
-    from sim.planning.cluster import Cluster
-    from sim.planning.scenario import Scenario
-    from sim.planning.sweep import Parameters, Work
-    from sim.text_files import Findings
-
-    Futures = dict[tuple[str, int, str], Scenario]
-    """The scenarios to replay, by policy, number of processors and overcommit ratio."""
-    Sizes = Mapping[int, int | Cluster]
-    """The pools or clusters to try, by their number of processors."""
+type Futures = dict[tuple[str, int, str], Scenario]
+"""The scenarios to replay, by policy, number of processors and overcommit ratio."""
+type Sizes = Mapping[int, int | Cluster]
+"""The pools or clusters to try, by their number of processors."""
 
 BATCH_METRICS = ("avg_bounded_slowdown", "mean_wait_s", "p95_wait_s", "utilisation", "fairness")
 POD_METRICS = ("refused", "allocated", "peak_allocated", "nodes_used")
@@ -66,7 +70,7 @@ class _Plan(NamedTuple):
     """The values of each parameter of a sweep, and the function that replays one combination of them."""
 
     axes: Mapping[str, Sequence[Any]]
-    work: Work
+    work: "Work"
     metrics: Sequence[str]
     """The figures that the table shows."""
     assumed: Sequence[str]
@@ -125,8 +129,6 @@ def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
 
     After Ctrl-C, completed runs are saved. Repeat the command to resume.
     """
-    from sim.planning.sweep import grid, key, read_results
-
     check_writable("--out", out)
     options = _Options(**values)
     option_notes = _check_options(options)
@@ -154,8 +156,6 @@ def sweep(out: str, as_json: bool, processes: int, **values: Any) -> None:
 
 def _check_options(options: _Options) -> list[str]:
     """Print and return a note for each option that is ignored or that the user may have misread."""
-    from sim.text_files import Findings
-
     if (options.trace is None) == (options.pods is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
     findings = Findings("options")
@@ -191,10 +191,6 @@ def _scaled_clusters(cluster: Cluster, percentages: str, findings: Findings) -> 
 
 
 def _batch(trace: str, options: _Options) -> _Plan:
-    from fofoca_cli.sim.loader import included_files
-    from sim.planning.trials import BatchInputs, batch_figures
-    from sim.replay.jobs import AGENTS, check_policy
-
     policies = _split_list(options.policies or "") or ([AGENTS] if options.settings is not None else [])
     for policy in policies:
         check_policy(policy)
@@ -267,10 +263,6 @@ def _overcommitted(
 
 def _read_batch_inputs(trace: str, options: _Options) -> tuple[Scenario, Sizes, Description | None]:
     """Return the recorded scenario, the sizes to try, and the cluster unless it is a pool of processors."""
-    from fofoca_cli.sim.loader import load_description
-    from sim.planning.scenario import Scenario
-    from sim.traces.batch import read_batch
-
     read_trace = partial(
         read_batch, trace, strong=options.strong == "strong", strict=options.strict, mapping=options.mapping
     )
@@ -303,11 +295,7 @@ def _note_rejected_jobs(recorded: Scenario, sizes: Sizes) -> None:
 
 
 def _pods(pods: str, options: _Options) -> _Plan:
-    from fofoca_cli.sim.loader import included_files, load_nodes
-    from scheduler.policy_loading import policy_file
-    from sim.planning.trials import NodeInputs
     from sim.replay.policies import check_policy
-    from sim.traces.history import read_tasks
 
     if options.strong == "strong" or options.settings is not None:
         raise CommandError(f"{'--settings' if options.settings else '--filter'} can only be used with TRACE.")

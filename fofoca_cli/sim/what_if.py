@@ -3,7 +3,7 @@
 import dataclasses
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -27,13 +27,17 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import INTERRUPTED, CommandError
 from node.base.errors import InvalidValue
 from node.base.notation.quantities import parse_duration
-
-if TYPE_CHECKING:
-    from scheduler.model.job import JobSpec
-    from sim.planning.cluster import NodeType
-    from sim.planning.live_snapshot import Live
-    from sim.planning.what_if import Addition, CommittedLoad, Comparison, Future, Wait
-    from sim.planning.what_if import Changes as ForecastChanges
+lazy from fofoca_cli.sim.loader import describe_live, load_nodes
+lazy from node.api.schema.job_schema import read_submission
+lazy from node.base.notation.toml_files import read_text
+lazy from scheduler.model.job import JobSpec
+lazy from scheduler.text_encoding import BadText, check_json_depth
+lazy from sim.planning import what_if as planning
+lazy from sim.planning.cluster import NodeType
+lazy from sim.planning.live_snapshot import Live, read_live
+lazy from sim.planning.what_if import Addition, CommittedLoad, Comparison, Future, Wait
+lazy from sim.planning.what_if import Changes as ForecastChanges
+lazy from sim.text_files import Findings
 
 JOB_FILE_BYTES_MAX = 64 << 20
 SHOWN_MAX = 50
@@ -85,11 +89,6 @@ def what_if(
     fofoca sim what-if --remove n2 --add 4xbig --node-type big:cpu=64,memory=256G --job JOBS.json
     fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --overcommit 1:2
     """
-    from fofoca_cli.sim.loader import describe_live
-    from sim.planning import what_if as planning
-    from sim.planning.live_snapshot import read_live
-    from sim.text_files import Findings
-
     _check_options(changes, types, history, since, until)
     if job_files and "submit-rule" in changes:
         raise CommandError("--submit-rule applies only to past jobs, not to those of --job. Remove one of the options.")
@@ -145,8 +144,6 @@ def _check_options(
 
 def _forecast_changes(study: Study, drains: Sequence[str], ratios: dict[str, float]) -> ForecastChanges:
     """Convert the changes to existing nodes and to the rules."""
-    from sim.planning.what_if import Changes as ForecastChanges
-
     drain_after_s = {}
     for drain in drains:
         name, _, after = drain.partition(":")
@@ -181,9 +178,6 @@ def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
 
 
 def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
-    from fofoca_cli.sim.loader import load_nodes
-    from sim.planning.what_if import Addition
-
     node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
         described, _ = load_nodes(cluster)
@@ -194,18 +188,12 @@ def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, N
 
 
 def _type_of_node(node: Any) -> NodeType:
-    from sim.planning.cluster import NodeType
-
     allocatable = node.report.allocatable
     labels = dict(node.report.labels)
     return NodeType(node.node, f"{allocatable.cpu_milli}m", allocatable.memory_bytes, labels=labels)
 
 
 def _jobs(path: str) -> list[JobSpec]:
-    from node.api.schema.job_schema import read_submission
-    from node.base.notation.toml_files import read_text
-    from scheduler.text_encoding import BadText, check_json_depth
-
     try:
         text = read_text(path, JOB_FILE_BYTES_MAX)
         check_json_depth(text)

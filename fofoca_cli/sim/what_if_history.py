@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
 from fofoca_cli.output import print_table
 from fofoca_cli.progress import progress_line
@@ -12,27 +12,29 @@ from fofoca_cli.sim.inputs import ANY_SIZE, findings_document, print_findings
 from fofoca_cli.sim.period import select_period
 from fofoca_cli.sim.plan import PROGRESS_S
 from fofoca_cli.sim.scenario_files import note_queue_assumptions
-
-if TYPE_CHECKING:
-    from sim.planning.live_snapshot import Live
-    from sim.planning.scenario import Scenario
-    from sim.planning.verdict import Verdict
-    from sim.planning.what_if import Changes, Moved
+lazy from fofoca_cli.sim.loader import describe_live
+lazy from sim.planning.compare import compare_once
+lazy from sim.planning.live_snapshot import Live
+lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.verdict import Verdict, verdict_of
+lazy from sim.planning.what_if import Changes, Moved
+lazy from sim.purchase.calibration import PLAIN, calibrate
+lazy from sim.purchase.live import batch_capacity
+lazy from sim.results.measures import format_wait, mean, percentile
+lazy from sim.results.validation import GOOD
+lazy from sim.traces.batch import read_batch
 
 NODE_CHANGES = ("add", "remove")
 """The forecast applies these changes itself, because it also determines where the displaced services go."""
 
 
 class PastJobs(NamedTuple):
-    verdict: Verdict
+    verdict: "Verdict"
     document: dict[str, Any]
 
 
 def read_history(path: str, live: Live, since: str | None = None, until: str | None = None) -> Scenario:
     """Return the scenario of a batch trace on the snapshot's nodes and settings."""
-    from fofoca_cli.sim.loader import describe_live
-    from sim.traces.batch import read_batch
-
     source = select_period(read_batch(path, ANY_SIZE), since, until)
     scenario = describe_live(live, source.bad).scenario(source)
     note_queue_assumptions(scenario)
@@ -42,12 +44,6 @@ def read_history(path: str, live: Live, since: str | None = None, until: str | N
 
 def replay_history(today: Scenario, study: Study, changes: Changes, moved: Sequence[Moved]) -> PastJobs:
     """Compare the history with and without the changes, and print the assumptions and the validation to stderr."""
-    from sim.planning.compare import compare_once
-    from sim.planning.verdict import verdict_of
-    from sim.purchase.calibration import PLAIN, calibrate
-    from sim.purchase.live import batch_capacity
-    from sim.results.validation import GOOD
-
     findings = today.source.bad
     proposed = study.proposed.with_ratios(changes.cpu_ratio, changes.memory_ratio)._replace(findings=findings)
     assert proposed.live is not None
@@ -79,16 +75,12 @@ def replay_history(today: Scenario, study: Study, changes: Changes, moved: Seque
 
 
 def _waits(scenario: Scenario, starts_s: Sequence[float | None]) -> dict[str, float]:
-    from sim.results.measures import mean, percentile
-
     submit_s = scenario.source.workload.submit_s
     waits_s = sorted(at_s - submit_s[job] for job, at_s in enumerate(starts_s) if at_s is not None)
     return {"mean_wait_s": mean(waits_s), "p95_wait_s": percentile(waits_s, 95), "not_started": starts_s.count(None)}
 
 
 def print_history(past: PastJobs) -> None:
-    from sim.results.measures import format_wait
-
     print("\nWaits of the jobs in the history (now -> then):")
     columns: dict[str, Callable[[float], str]] = {
         "mean_wait_s": format_wait,

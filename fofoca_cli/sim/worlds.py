@@ -8,6 +8,9 @@ import click
 from fofoca_cli import output
 from fofoca_cli.progress import replace_line
 from fofoca_cli.support.exit_codes import INTERRUPTED, TASK_FAILED, CommandError
+lazy from sim.faults.shrink import format_shrunk, shrink
+lazy from sim.faults.world import format_world, run_world
+lazy from sim.gossip.run import format_report, run_gossip
 
 
 @click.command(short_help="Simulate gossip in a large cluster.")
@@ -51,8 +54,6 @@ def gossip(nodes: int, seed: int, delay_ms: float, as_json: bool, **script: Any)
 
     The same options always produce the same report.
     """
-    from sim.gossip.run import format_report, run_gossip
-
     try:
         report = run_gossip(nodes, seed, delay_max_s=delay_ms / 1000, **script)
     except ValueError as error:
@@ -88,9 +89,6 @@ def world(
 
     The exit code is 1 if a guarantee is violated. Run the reported seed again to reproduce the violation.
     """
-    from sim.faults.shrink import format_shrunk, shrink
-    from sim.faults.world import format_world, run_world
-
     if nodes is not None and homes is not None and homes > nodes:
         raise CommandError(f"--homes: {homes} is not valid. The value must not exceed --nodes ({nodes}).")
     tried = failed = 0

@@ -12,7 +12,10 @@ from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes lon
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from time import monotonic, sleep, time
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+lazy import pwd
+
+lazy import msgspec
 
 from fofoca.api import JobSelector, QueryValue, Request, target
 from fofoca.documents import EventDocument, JobDocument, TaskDocument, WaitingDocument
@@ -23,11 +26,10 @@ from fofoca.warning_kinds import WarningText, as_advice, as_delay, relayed
 from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE
 from fofoca_cli.support.task_pages import TASKS_PER_PAGE, tasks_from
 from node.base.errors import AgentUnreachable, ApiProblem, NoAgent, NodeError, is_outcome_unknown
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import ApiResponse as HttpAnswer
-    from fofoca_cli.slurm.jobs import ListedJob
-    from fofoca_cli.support.job_actions import Action, JobResult
+lazy from fofoca.transport.agents import ApiResponse as HttpAnswer
+lazy from fofoca_cli.slurm.jobs import ListedJob
+lazy from fofoca_cli.support import connect
+lazy from fofoca_cli.support.job_actions import Action, JobResult, change_jobs
 
 USERS_SOCKET = "/run/fofoca/api.sock"
 LAB_USERS = "FOFOCA_LAB_USERS"
@@ -62,8 +64,6 @@ def current_user() -> str:
 
 def unknown_users(names: Iterable[str], jobs: Iterable[ListedJob]) -> Iterator[str]:
     """Yield the names that are neither a local account nor the owner of one of `jobs`."""
-    import pwd
-
     owners = {job["owner"] for job in jobs}
     for name in names:
         try:
@@ -168,8 +168,6 @@ class AgentClient(DocumentApi):
         Raises ClusterUnreachable if a home node stays unreachable, and ApiProblem if it has not confirmed a change.
         Both follow all other results.
         """
-        from fofoca_cli.support.job_actions import change_jobs
-
         until_s = monotonic() + RETRY_FOR_S
         unconfirmed = None
         while selectors:
@@ -381,13 +379,9 @@ class AgentClient(DocumentApi):
 
 
 def _decode_large(response: bytes) -> Any:
-    import msgspec
-
     return msgspec.json.decode(response)
 
 
 def _by_cli(method: str, path: str, body: Any) -> HttpAnswer:
     """Send a request as `fofoca` does, using its variables, its configuration or the lab, with tokens and TLS."""
-    from fofoca_cli.support.connect import agents
-
-    return agents().request(method, path, body)
+    return connect.agents().request(method, path, body)

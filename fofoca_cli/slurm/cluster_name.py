@@ -2,6 +2,8 @@
 
 from functools import cache
 
+lazy from fofoca_cli.slurm.agent_client import AgentClient
+
 
 def cluster_name() -> str:
     """Return the name. Most output has no cluster column, and then needs no request."""
@@ -10,6 +12,4 @@ def cluster_name() -> str:
 
 @cache
 def _ask_agent() -> str:
-    from fofoca_cli.slurm.agent_client import AgentClient
-
     return str(AgentClient().get_identity()["cluster"])

@@ -25,6 +25,7 @@ from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_
 from scheduler.model import released_reasons
 from scheduler.model.job_id import element_id
 from scheduler.model.ranges import Ranges, intersect_ranges, sequence_of
+lazy from scheduler.model.task import count_restarts
 
 QOS = "normal"
 """The default QOS."""
@@ -306,8 +307,6 @@ class JobRow:
         """The number of earlier runs. Attempts that a node refused do not count."""
         if not self.task.get("previous"):
             return 0
-        from scheduler.model.task import count_restarts  # rarely needed and slow to import
-
         return count_restarts([old["attempt"] for old in self.task["previous"] if not old.get("unconfirmed")])
 
     @property

@@ -12,6 +12,8 @@ from fofoca.local_system import require_linux
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import ORIGINAL_JOB, parse_job
 from scheduler.model.ranges import Ranges
+lazy from fofoca_cli.slurm.agent_client import AgentClient
+lazy from fofoca_cli.slurm.component_rows import components_of
 
 _DEPENDENCY_ID = re.compile(r"(?<![^:,?])[0-9_]+")
 """Matches a job or element ID at the start of the text or after one of the separators `:`, `,` and `?`."""
@@ -43,9 +45,6 @@ def parse_current_job(text: str) -> tuple[int, Ranges]:
 def _component_members(job_id: int, offset: int) -> Ranges:
     """Request the indices of a component's tasks. Return () for a job whose components are not listed separately."""
     require_linux("A component's ID", or_macos=True)
-    from fofoca_cli.slurm.agent_client import AgentClient
-    from fofoca_cli.slurm.component_rows import components_of
-
     components = [component for job in AgentClient().jobs(ids=job_id) for component in components_of(job)]
     if not components:
         return ()

@@ -1,14 +1,19 @@
 """Write many settings to a cluster, after checking all of them."""
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from fofoca.documents import SettingChangeBody
 from fofoca.routes import DocumentApi
 from node.base.errors import InvalidValue
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
+lazy from node.api.schema.setting_fields import KINDS, setting
+lazy from node.config.host_settings import HostSetting
+lazy from node.volumes.quota_setting import VolumeQuota
+lazy from scheduler.model.errors import InvalidSpec
+lazy from scheduler.model.setting_checks import check_setting
+lazy from scheduler.model.settings import CHANGES_MAX
+lazy from scheduler.settings.store import ENTRIES_MAX
 
 Named = Mapping[tuple[str, str], Mapping[str, Any]]
 """The fields of settings, by kind and name."""
@@ -43,12 +48,6 @@ def in_order(settings: Named) -> list[tuple[str, str]]:
 
 def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
     """Parse a setting, and run the checks that need no cluster. Raises InvalidValue with the setting's name."""
-    from node.api.schema.setting_fields import KINDS, setting
-    from node.config.host_settings import HostSetting
-    from node.volumes.quota_setting import VolumeQuota
-    from scheduler.model.errors import InvalidSpec
-    from scheduler.model.setting_checks import check_setting
-
     if kind not in KINDS:
         raise InvalidValue("kind", kind, f"Use one of {', '.join(KINDS)}.")
     try:
@@ -62,9 +61,6 @@ def checked(kind: str, name: str, fields: dict[str, Any]) -> object:
 
 def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str], dict[str, Any]]]:
     """Yield the settings that differ from the existing ones, in the order for writing. Raises InvalidValue."""
-    from node.api.schema.setting_fields import setting
-    from scheduler.settings.store import ENTRIES_MAX
-
     total = len({*settings, *existing})
     if total > ENTRIES_MAX:
         raise InvalidValue("settings", total, f"A cluster can have at most {ENTRIES_MAX:,}.")
@@ -81,8 +77,6 @@ def replace_all(api: Agents | DocumentApi, settings: Iterable[tuple[tuple[str, s
 
 def write(api: Agents | DocumentApi, bodies: Sequence[SettingChangeBody]) -> None:
     """Make changes in as few transactions as possible. Raises ApiProblem."""
-    from scheduler.model.settings import CHANGES_MAX
-
     for first in range(0, len(bodies), CHANGES_MAX):
         batch = list(bodies[first : first + CHANGES_MAX])
         api.update_settings({"changes": batch})

@@ -6,8 +6,10 @@ node/base/notation/.
 
 import re
 from collections.abc import Mapping
+lazy import signal
 
 from node.base.errors import InvalidValue
+lazy from fofoca.job_syntax import normalize_signal
 
 UNLIMITED = frozenset({"unlimited", "infinite", "-1"})
 
@@ -54,10 +56,6 @@ def format_time(seconds: float | None) -> str:
 
 def parse_signal(text: str) -> int:
     """Parse a signal such as `USR1`, `SIGUSR1` or `10` into its number."""
-    import signal  # imported lazily: most commands do not need it
-
-    from fofoca.job_syntax import normalize_signal
-
     name = normalize_signal(text)
     number: int | None
     if name.isdecimal() and len(name) < 3:

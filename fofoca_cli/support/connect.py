@@ -17,7 +17,9 @@ file. The default is the host's trust store.
 import os
 import sys
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
+
+lazy import click
 
 from fofoca.discovery import CONTEXT, Preferences, Selection, read_preferences, select_agents, uses_lab
 from fofoca.discovery import IN_LAB as IN_LAB
@@ -26,10 +28,9 @@ from fofoca.local_lab import LabAccess, LabAddress
 from fofoca.local_system import IS_LINUX
 from fofoca.transport.agents import Agents, Verifiers
 from fofoca_cli.support.risk_prompt import TERMINAL
-
-if TYPE_CHECKING:
-    import click
-
+lazy from fofoca_cli.lab import layout, state
+lazy from node.base.notation.toml_files import read_toml
+lazy from scheduler.model.risk import RiskCode
 
 _verifiers: Verifiers = {}
 """A command creates many clients, but verifies each agent only once."""
@@ -41,8 +42,6 @@ def connection_options[Function: Callable[..., Any]](function: Function) -> Func
     The values are not passed to the command. `agents` applies them. The help omits --accept-risk, because a refusal
     names it with the code to use.
     """
-    import click
-
     options = (
         ("--node-api", "URL", None, "Address of the agent: http[s]://HOST:PORT or unix:///PATH."),
         ("--ca-file", "FILE", click.Path(), "CA certificates for HTTPS, in PEM format."),
@@ -58,10 +57,6 @@ def connection_options[Function: Callable[..., Any]](function: Function) -> Func
 def _accept(_context: click.Context, _option: click.Parameter, values: tuple[str, ...]) -> None:
     if not values:
         return
-    import click
-
-    from scheduler.model.risk import RiskCode
-
     for code in ",".join(values).split(","):
         if code not in list(RiskCode):
             raise click.BadParameter(f"{code!r} is not the code of a risk. Use {', '.join(sorted(RiskCode))}.")
@@ -110,8 +105,6 @@ def lab_runtime() -> str:
 
 def lab_shares_files() -> bool:
     """Return whether the selected cluster is the current user's lab, and has containers and shares files."""
-    from fofoca_cli.lab import layout
-
     return bool(os.environ.get(IN_LAB) or lab_runtime()) and layout.shared_files_marker().exists()
 
 
@@ -124,12 +117,9 @@ def login_override() -> str:
 
 
 def _lab() -> LabAccess | None:
-    if IS_LINUX:
-        from fofoca_cli.lab import state
-
-        if lab := state.load():
-            nodes = (LabAddress(n.api_url, n.outer_api_url, n.api_socket, state.is_on(n)) for n in lab.nodes)
-            return LabAccess(lab.token, lab.runtime, tuple(nodes))
+    if IS_LINUX and (lab := state.load()):
+        nodes = (LabAddress(n.api_url, n.outer_api_url, n.api_socket, state.is_on(n)) for n in lab.nodes)
+        return LabAccess(lab.token, lab.runtime, tuple(nodes))
     return None
 
 
@@ -139,6 +129,4 @@ def preferences() -> Preferences:
 
 
 def _read_toml(path: str) -> dict[str, Any]:
-    from node.base.notation.toml_files import read_toml
-
     return read_toml(path)

@@ -4,6 +4,7 @@ import os
 import sys
 from collections.abc import Sequence
 from typing import NoReturn
+lazy import signal
 
 DONE = 0
 TASK_FAILED = 1  # a task did not succeed, or the operation failed
@@ -33,8 +34,6 @@ def raise_signalled(number: int, _frame: object) -> NoReturn:
 
 def die_by_signal(interruption: KeyboardInterrupt) -> NoReturn:
     """End this process as the unhandled signal would. A shell abandons its script or loop only after such an exit."""
-    import signal  # imported lazily: it would slow every command
-
     number = interruption.number if isinstance(interruption, Signalled) else signal.SIGINT
     signal.signal(number, signal.SIG_DFL)
     if sys.platform != "win32":

@@ -1,14 +1,11 @@
 """Describe when a waiting job is expected to start."""
 
 import time
-from typing import TYPE_CHECKING
 
 from fofoca.errors import AgentUnreachable, ApiProblem
 from scheduler.model.formatting import format_duration
-
-if TYPE_CHECKING:
-    from fofoca.documents import ExpectedStartDocument, ExpectedStartsDocument
-    from fofoca.transport.agents import Agents
+lazy from fofoca.documents import ExpectedStartDocument, ExpectedStartsDocument
+lazy from fofoca.transport.agents import Agents
 
 NOTABLE_AGE_S = 300.0
 POLL_INTERVAL_S = 0.25

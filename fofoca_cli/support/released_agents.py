@@ -3,8 +3,13 @@
 from collections.abc import Callable
 from typing import Any
 
+lazy import msgspec
+
 from node.base.errors import ApiProblem
 from scheduler.model.released_reasons import is_unknown_field
+lazy from scheduler.model.request_variables import AMOUNT_VARIABLES, request_variables
+lazy from scheduler.model.resources import Resources
+lazy from scheduler.model.spec.sizing import Sizing
 
 
 def send_with_sizing[T](send: Callable[[Any], T], body: Any) -> T:
@@ -18,13 +23,6 @@ def send_with_sizing[T](send: Callable[[Any], T], body: Any) -> T:
 
 
 def _with_variables(body: dict[str, Any]) -> dict[str, Any]:
-    # These are imported lazily, because msgspec would slow down every submission.
-    import msgspec
-
-    from scheduler.model.request_variables import AMOUNT_VARIABLES, request_variables
-    from scheduler.model.resources import Resources
-    from scheduler.model.spec.sizing import Sizing
-
     body = dict(body)
     sizing = msgspec.convert(body.pop("sizing"), Sizing)
     if "env" in body:  # An update has none.

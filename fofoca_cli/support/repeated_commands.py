@@ -11,6 +11,8 @@ import time
 from collections.abc import Callable
 from contextlib import suppress
 
+lazy from fofoca_cli.support.server.start import start_server
+
 MODE_VARIABLE = "FOFOCA_COMMAND_SERVER"
 TICKET_VARIABLE = "_FOFOCA_LAUNCHER_1"
 """The number is the version of the protocol. A launcher that another release installed thus never gets a server."""
@@ -78,8 +80,6 @@ def _update_slot(table: int, offset: int, key: str, tried_server: str, *, is_for
         if now_s - float(previous_s) <= GAP_S:
             count += int(previous_count)
     if is_forced or count >= REPETITIONS:
-        from fofoca_cli.support.server.start import start_server
-
         server = start_server(is_forced=is_forced) or NO_SERVER
         count = -RETRY_AFTER_COMMANDS if server == NO_SERVER else 0
     os.pwrite(table, f"{key} {server} {count} {now_s:.1f}".ljust(SLOT_BYTES).encode(), offset)

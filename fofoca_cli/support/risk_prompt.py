@@ -7,15 +7,12 @@ code of its own for the risks that an agent reports.
 import os
 import sys
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from fofoca.local_system import is_in_foreground
 from fofoca.warning_kinds import WarningText
 from node.base.errors import Conflict
 from node.base.plain_text import printable
-
-if TYPE_CHECKING:
-    from scheduler.model.risk import Risk
+lazy from scheduler.model.risk import ConfirmationRequired, Consent, Risk, RiskRefused, require_consent
 
 ANSWER_BYTES_MAX = 4096
 
@@ -84,8 +81,6 @@ class TerminalPrompt:
 
     def check_risks(self, *risks: Risk) -> None:
         """Ask or refuse in a command that works without an agent. Raises Conflict if it must not continue."""
-        from scheduler.model.risk import ConfirmationRequired, Consent, RiskRefused, require_consent
-
         try:
             require_consent(risks, Consent(frozenset(self.accepted), self.can_ask()))
         except ConfirmationRequired as required:

@@ -1,13 +1,10 @@
 """Fetch all tasks of a job page by page. A node returns at most 10,000 tasks per request."""
 
 from collections.abc import Callable, Iterator
-from typing import TYPE_CHECKING
 
 from fofoca.documents import JobDocument, TaskDocument
 from fofoca.ranks import is_gang_array
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 TASKS_PER_PAGE = 10_000
 

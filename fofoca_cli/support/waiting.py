@@ -6,6 +6,7 @@ from contextlib import suppress
 from fofoca.documents import JobDocument
 from fofoca.transport.agents import Agents
 from node.base.errors import AgentUnreachable, ApiProblem
+lazy from fofoca.failover import add_other_addresses
 
 FINAL_STATES = frozenset({"succeeded", "failed", "cancelled", "lost"})
 LONG_POLL_S = 30.0  # how long the node may hold one request
@@ -41,8 +42,6 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
             if job["state"] in FINAL_STATES:
                 return job
             if wait_s and needs_fallbacks:  # The node may sleep during a long wait.
-                from fofoca.failover import add_other_addresses  # slow to import
-
                 needs_fallbacks = False
                 with suppress(ApiProblem):  # The wait then continues with the address that it has.
                     add_other_addresses(agents)

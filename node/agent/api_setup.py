@@ -6,9 +6,10 @@ import ssl
 from collections.abc import Sequence
 from functools import partial
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
+lazy from starlette.types import ASGIApp
 
 from cluster import KeyRing
 from fofoca.api import Request
@@ -37,9 +38,7 @@ from node.security.tokens import Claims
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.notice import Notice, NoticeKind
-
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp
+lazy from node.api.framework import forwarded_requests
 
 
 def services(
@@ -134,8 +133,6 @@ def application(services: Services, providers: Providers) -> Load:
 async def send_delegated(load: Load, caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
     """Send an operation's request to this node's API."""
     app = await load()
-    from node.api.framework import forwarded_requests  # `load` has imported it in a thread
-
     return await forwarded_requests.send_delegated(app, caller, request)
 
 

@@ -9,10 +9,11 @@ import itertools
 from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
+lazy from starlette.responses import Response
+lazy from starlette.types import ASGIApp, Receive, Scope, Send
 
 from cluster.replication.model import describe_fault
 from cluster.replication.planner import quorum
@@ -29,10 +30,8 @@ from node.ledger.managed_etcd import member_calls, space
 from node.ledger.managed_etcd.ha_status import KEY, decode_status
 from node.ledger.managed_etcd.local_member import LocalMember
 from node.peers.gossip import GossipService
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-    from starlette.types import ASGIApp, Receive, Scope, Send
+lazy from node.api.cluster.high_availability import cluster_document
+lazy from node.api.framework import problems
 
 QUIET_S = 4.0
 """How long the agent waits before it reports anything. An election after a restart usually takes less time."""
@@ -150,8 +149,6 @@ class EtcdWait:
         return self._respond
 
     async def _respond(self, scope: Scope, receive: Receive, send: Send) -> None:
-        from node.api.framework import problems  # imports Starlette, which a normal start does not need
-
         headers = {name.decode("latin-1"): value.decode("latin-1") for name, value in scope["headers"]}
         services = self.membership.services
         try:
@@ -171,10 +168,6 @@ class EtcdWait:
         await response(scope, receive, send)
 
     async def _recover(self, services: WaitingServices) -> Response:
-        from starlette.responses import Response
-
-        from node.api.cluster.high_availability import cluster_document
-
         async with self._recovering:
             await services.protection.recover()
             document = cluster_document(self.gossip.settings.label, services.protection)

@@ -14,6 +14,7 @@ from node.features.gateway.sites.directory import SiteDirectory
 from node.network.bridges import NetworkError
 from node.security.tokens import Principal
 from node.volumes.host_config import HostConfig
+lazy from node.features.gateway.proxy.server import open_listeners, serve_on
 
 RETRY_S = 5.0
 
@@ -66,8 +67,6 @@ class NodeGateway:
             with trio.move_on_after(RETRY_S if self.error else float("inf")):
                 await self._wait_for_change(config)
             return
-        from node.features.gateway.proxy.server import serve_on  # Few nodes run a gateway.
-
         scope = trio.CancelScope()
         released = trio.Event()
 
@@ -100,8 +99,6 @@ class NodeGateway:
             # A container's connection would come from the node's address, so it could pose as a trusted proxy.
             self._protect_port(None if endpoint is None else endpoint[1])
             if endpoint is not None:
-                from node.features.gateway.proxy.server import open_listeners
-
                 self._listeners = await open_listeners(endpoint)
                 self.address = address
                 log.info("the gateway is listening", listen=address)

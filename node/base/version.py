@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Sequence
 from contextlib import suppress
+lazy import subprocess
 
 RELEASE = "0.11.0"
 ROOT = os.path.dirname(os.path.dirname(os.path.dirname(os.path.abspath(__file__))))
@@ -112,8 +113,6 @@ def _head_commit(root: str) -> str:
 
 def _git(root: str, *arguments: str) -> str:
     """Return the output of a git command, or "" if it fails. The checkout may belong to another user."""
-    import subprocess
-
     try:
         command = ["git", "-C", root, "-c", "safe.directory=*", *arguments]
         return subprocess.run(command, capture_output=True, text=True, check=False, timeout=60).stdout.strip()

@@ -17,6 +17,7 @@ import typing
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass
 from typing import Any, ClassVar, Self
+lazy import difflib
 
 from node.base.errors import InvalidConfig, InvalidValue
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
@@ -124,8 +125,6 @@ def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) 
 
 
 def unknown_key(key: str, known: list[str]) -> str:
-    import difflib  # needed only after a typo
-
     suggestions = difflib.get_close_matches(key, known, n=1)
     if suggestions:
         return f"There is no such setting. Did you mean `{suggestions[0]}`?"

@@ -2,6 +2,7 @@
 
 import os
 import pwd
+lazy import subprocess
 
 from node.base.errors import NodeError
 
@@ -13,8 +14,6 @@ MARKER = "fofoca-login-environment"
 
 def login_environment() -> dict[str, str]:
     """Return the login environment of the current account. Raises NodeError if its shell fails."""
-    import subprocess  # most submissions do not need it
-
     account = pwd.getpwuid(os.getuid())
     shell = account.pw_shell or "/bin/sh"
     base_env = {

@@ -10,6 +10,12 @@ import stat
 import sys
 from collections.abc import Iterator, Mapping
 from pathlib import Path
+lazy import compileall
+lazy import hashlib
+lazy import importlib.util
+lazy import shutil
+lazy import subprocess
+lazy from contextlib import suppress
 
 from fofoca.local_system import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
@@ -106,9 +112,6 @@ def _compile(directory: Path) -> None:
     Other accounts cannot write the bytecode cache, and the agent's umask would prevent them from reading it. Without
     the cache, each command takes twice as long.
     """
-    import compileall
-    from contextlib import suppress
-
     compileall.compile_dir(directory, quiet=2, maxlevels=0)
     cache_directory = directory / "__pycache__"
     modes = {cache_directory: 0o755} | dict.fromkeys(cache_directory.glob("*.pyc"), 0o644)
@@ -122,8 +125,6 @@ def public_python() -> str:
 
     Raises PublicProgramsError if there is none.
     """
-    import shutil
-
     for python in (os.path.realpath(sys.executable), shutil.which(f"python{VERSION}", path=os.defpath)):
         if python and is_public(python) and _is_version(python):
             return python
@@ -155,8 +156,6 @@ def _hidden_in_jobs(path: Path) -> bool:
 
 def _is_version(python: str) -> bool:
     """Return whether an interpreter has this Python version. Extension modules work with only one version."""
-    import subprocess
-
     if python == os.path.realpath(sys.executable):
         return True
     text = "import sys; print('%d.%d' % sys.version_info[:2])"
@@ -170,8 +169,6 @@ def _module_directories() -> list[Path]:
 
 
 def _package_directory(module: str) -> Path:
-    import importlib.util
-
     spec = importlib.util.find_spec(module)
     assert spec is not None
     assert spec.origin is not None, f"{module} is loaded from a file"
@@ -183,9 +180,6 @@ def _ensure_copy(library: Path) -> Path:
 
     The previous copy is kept, because programs that were started from it may still import modules.
     """
-    import hashlib
-    import shutil
-
     files = dict(_files_to_copy())
     sources = sorted((str(name), source.stat()) for name, source in files.items() if name.suffix != ".pyc")
     state = repr([(name, status.st_size, status.st_mtime_ns) for name, status in sources])
@@ -214,9 +208,6 @@ def _ensure_copy(library: Path) -> Path:
 
 def _link_or_copy(source: Path, target: Path) -> None:
     """Make a file readable at `target`. A hard link saves about 70 MB in all, but it shares the owner and the mode."""
-    import shutil
-    from contextlib import suppress
-
     status = source.lstat()
     if stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) == 0o644:
         with suppress(OSError):  # for example, the target is on another file system

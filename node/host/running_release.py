@@ -9,6 +9,7 @@ import os
 import sys
 from collections.abc import Sequence
 from importlib.machinery import ModuleSpec, PathFinder
+lazy import fcntl
 
 FIRST_PRIVATE_DESCRIPTOR = 3
 
@@ -44,8 +45,6 @@ def _lock(directory: str) -> int:
     """Hold a shared lock on a directory until the process exits, and return its inode number. Raises OSError."""
     descriptor = os.open(directory, os.O_RDONLY)
     try:
-        import fcntl
-
         fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
         # The first descriptor can have the number of a standard stream that the caller has closed.
         fcntl.fcntl(descriptor, fcntl.F_DUPFD_CLOEXEC, FIRST_PRIVATE_DESCRIPTOR)

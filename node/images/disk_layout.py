@@ -22,7 +22,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -34,9 +34,7 @@ from node.images.archive.canonical_tar import CanonicalTar
 from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError, ImageInUse, storage_error
 from node.images.reference import DIGEST_PREFIX
-
-if TYPE_CHECKING:
-    from node.images.sources import CancelCheck, Source, UnpackedImage
+lazy from node.images.sources import CancelCheck, Source, UnpackedImage
 
 FORMAT = 1
 PARTIAL_NAME = re.compile(r"[0-9a-f]{64}\.part")
@@ -62,7 +60,7 @@ class BuiltImage(NamedTuple):
     """An image that is complete but not yet published."""
 
     metadata: ImageMetadata
-    content: UnpackedImage
+    content: "UnpackedImage"
     saved_bytes: int
     """The size of the files that it shares with stored images."""
 

@@ -46,6 +46,7 @@ from node.store.kinds import version_of
 from scheduler.model.formatting import abbreviate_list
 from scheduler.placement.image_locality import encode as holdings
 from scheduler.queries.dependencies import CONTAINER
+lazy from node.images.archive.docker_archive import docker_archive, docker_config
 
 SOURCES_MAX = 3
 CALL_TIMEOUT_S = 2.0
@@ -310,8 +311,6 @@ class ImageExchange:
     async def export_for_docker(self, reference: str, owner: str) -> AsyncIterator[bytes]:
         """Return the image that a job would get, in the format of `docker save`. It is pulled if necessary."""
         # An agent starts without tarfile.
-        from node.images.archive.docker_archive import docker_archive, docker_config
-
         resolved = split_stack(await self.digest_of(reference, owner))
         if len(resolved) > 1:
             raise ImageError(f"Cannot export the stack {reference} as one image. Export each of its images.")

@@ -17,14 +17,12 @@ from contextlib import aclosing
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
 
 from node.base import logs
 from node.base.errors import Busy
-from node.base.lazy_module import lazy_module
 from node.config.sections import ImagesSection
 from node.images import build as image_build
 from node.images import disk_layout, shared_files
@@ -39,12 +37,8 @@ from node.images.downloads import OpenStream, SharedFetches, download
 from node.images.errors import ArchiveError, ImageError, ImageInUse
 from node.images.eviction import ImageSpace, ImageUseCounts, UnusedImage
 from node.images.reference import DIGEST_PREFIX, ImageName, is_digest, parse_digest, parse_image_name
-
-if TYPE_CHECKING:
-    from node.images import sources
-    from node.images.sources import Source
-else:
-    sources = lazy_module("node.images.sources")
+lazy from node.images import sources
+lazy from node.images.sources import Source
 
 IMPORTS_AT_ONCE_MAX = 2
 EXPORT_CHUNK_BYTES = 1024 * 1024

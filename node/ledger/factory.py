@@ -4,7 +4,6 @@ import fcntl
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -19,10 +18,9 @@ from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import HOST_LOCAL_TABLES
 from scheduler.model.actions import Delete
-
-if TYPE_CHECKING:
-    from node.ledger.etcd.client import EtcdAccess, EtcdClient
-    from node.ledger.etcd.ledger import EtcdLedger
+lazy from node.ledger.etcd.ledger import EtcdLedger, home_prefix
+lazy from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
+lazy from node.ledger.etcd.reading import read_record
 
 
 class RecordOwner(msgspec.Struct, frozen=True, kw_only=True):
@@ -79,10 +77,6 @@ async def open_ledger(
     file = await SqliteLedger.open(path, HOST_LOCAL_TABLES, reserve, used=used)
 
     async def open_etcd(access: EtcdAccess) -> EtcdLedger:
-        # Imported lazily, because most nodes do not use etcd.
-        from node.ledger.etcd.ledger import EtcdLedger, home_prefix
-        from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
-
         client = locator.client() if access == locator.etcd else make_etcd_client(settings, access)
         return await EtcdLedger.open(
             client,
@@ -110,9 +104,6 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, locator: R
     """
     if locator.etcd is None:
         return None
-    from node.ledger.etcd.ledger import home_prefix
-    from node.ledger.etcd.reading import read_record
-
     etcd = locator.client()
     try:
         return await read_record(etcd, home_prefix(settings.etcd_prefix, cluster, home))

@@ -19,7 +19,8 @@ before the next migration.
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
 from math import inf
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
+lazy from pathlib import Path
 
 import msgspec
 import trio
@@ -44,11 +45,7 @@ from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import ENVIRONMENTS, HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
 from scheduler.home.job_ids import last_sequence, stored_timelines
 from scheduler.model.actions import Change, Delete, Put
-
-if TYPE_CHECKING:
-    from pathlib import Path
-
-    from node.ledger.etcd.ledger import EtcdLedger
+lazy from node.ledger.etcd.ledger import EtcdLedger
 
 LOCATION_TABLE = "place"
 ETCD = "etcd"

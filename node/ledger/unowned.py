@@ -1,7 +1,6 @@
 """Find the ledgers in etcd that have work and no owner."""
 
 from collections.abc import Collection
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -9,9 +8,10 @@ from node.config.agent import AgentConfig
 from node.ledger.home_record import RecordLocator, is_same_location
 from scheduler.core.records import SITES, Rows
 from scheduler.home.jobs import any_unfinished
-
-if TYPE_CHECKING:
-    from node.ledger.etcd.client import EtcdAccess, EtcdClient
+lazy from node.ledger.etcd.client import EtcdAccess, EtcdClient
+lazy from node.ledger.etcd.homes import has_holder, list_homes
+lazy from node.ledger.etcd.ledger import home_prefix
+lazy from node.ledger.etcd.reading import read_record
 
 
 async def ledger_has_work(rows: Rows) -> bool:
@@ -36,11 +36,6 @@ class UnownedLedgers:
 
         May raise LedgerError.
         """
-        # Imported lazily, because most nodes do not use etcd.
-        from node.ledger.etcd.homes import has_holder, list_homes
-        from node.ledger.etcd.ledger import home_prefix
-        from node.ledger.etcd.reading import read_record
-
         if self._etcd is None or not is_same_location(self._access, self._locator.etcd):
             await self.aclose()
             self._access = self._locator.etcd

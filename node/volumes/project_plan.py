@@ -5,7 +5,6 @@ group need a node that can run each of its services.
 """
 
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -15,9 +14,7 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.scheduler import Scheduler
-
-if TYPE_CHECKING:
-    from node.volumes.user_volumes import UserVolumes
+lazy from node.volumes.user_volumes import UserVolumes
 
 NAMED_MAX = 10
 

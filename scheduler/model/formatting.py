@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Sequence
 from itertools import islice
+lazy import difflib
 
 CANDIDATES_MAX = 1_000
 """The maximum number of candidates for a suggestion. It bounds the CPU time that a typo can cost."""
@@ -12,8 +13,6 @@ PREEMPTED_ON = "preempted on"
 
 def did_you_mean(word: str, known: Iterable[str]) -> str:
     """Return " Did you mean NAME?" for the known word closest to `word`, or "" if none is close."""
-    import difflib  # Only needed after a typo.
-
     close = difflib.get_close_matches(word, list(islice(known, CANDIDATES_MAX)), n=1)
     return f" Did you mean {close[0]}?" if close else ""
 

@@ -3,10 +3,7 @@
 The home node recognizes interactive jobs by these texts. Released clients send them too, so they must not change.
 """
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from scheduler.model.job import JobSpec
+lazy from scheduler.model.job import JobSpec
 
 HOLD = "#!/bin/sh\nexec /run/fofoca/bin/srun --hold\n"
 """The script that holds the nodes for `srun` or `salloc`."""

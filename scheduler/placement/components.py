@@ -8,14 +8,11 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
 from math import inf
-from typing import TYPE_CHECKING
 
 from scheduler.model.allocated import component_requests
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.resources import Resources
-
-if TYPE_CHECKING:  # `fofoca node ls` loads this module, and would start noticeably slower.
-    from scheduler.placement.node import Node
+lazy from scheduler.placement.node import Node
 
 Members = tuple[Resources, ...]
 """The request on each node of a gang, in rank order. It is empty unless the gang is heterogeneous."""

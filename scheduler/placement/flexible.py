@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import chain, islice
 from math import inf
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import msgspec
 
@@ -17,9 +17,7 @@ from scheduler.model.layout import NO_SLOTS, Slots, choose_layout
 from scheduler.model.resources import Resources
 from scheduler.model.shape import Shape
 from scheduler.placement.topology import TopologyRule, rule_in
-
-if TYPE_CHECKING:  # `fofoca node ls` loads this module, and would start noticeably slower.
-    from scheduler.placement.node import Node
+lazy from scheduler.placement.node import Node
 
 Shares = dict[str, Slots]
 """The tasks and GPUs of a gang, by node."""

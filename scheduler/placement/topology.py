@@ -9,16 +9,14 @@ A job's rule travels with its constraints, as one that every node satisfies.
 import heapq
 from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import SWITCH, Gang
 from scheduler.placement.components import assign_nodes, members_in
 from scheduler.placement.fit import fits
-
-if TYPE_CHECKING:  # `fofoca node ls` loads this module, and would start noticeably slower.
-    from scheduler.placement.node import Node
+lazy from scheduler.placement.node import Node
 
 
 class TopologyRule(NamedTuple):

@@ -6,6 +6,9 @@ time that occurs twice runs once. Schedules that run hourly or more often follow
 
 import re
 from datetime import datetime
+lazy from zoneinfo import ZoneInfo
+
+lazy from cronsim import CronSim, CronSimError
 
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.spec.part import require
@@ -42,10 +45,6 @@ class ScheduleTimes:
 
         This accepts every form that any release has stored, so check new input with `canonical` first.
         """
-        from zoneinfo import ZoneInfo  # slow to import, and few agents need them
-
-        from cronsim import CronSim, CronSimError
-
         text = " ".join(every.lower().split())
         try:
             self._zone = ZoneInfo(timezone)

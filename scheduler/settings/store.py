@@ -19,6 +19,7 @@ from scheduler.model.settings import (
     Preemption,
     Ranking,
     Reservation,
+    Setting,
     SettingEntry,
 )
 
@@ -56,13 +57,13 @@ class ClusterSettings(VersionedMap[SettingEntry]):
             self.cache.clear()
         return names
 
-    def get[S](self, kind: type[S], name: str) -> S | None:
+    def get[S: Setting](self, kind: type[S], name: str) -> S | None:
         entry = self._entries.get(_PREFIXES[kind] + name)
         if entry is not None and isinstance(entry.value, kind):
             return entry.value
         return None
 
-    def of_kind[S](self, kind: type[S]) -> Iterator[tuple[str, S]]:
+    def of_kind[S: Setting](self, kind: type[S]) -> Iterator[tuple[str, S]]:
         return iter(cast("list[tuple[str, S]]", _of_kind(self, kind)))
 
     @property

@@ -5,14 +5,10 @@ simulated network. Reports therefore propagate, and failures are detected, with 
 hundred events per node and virtual minute, so it is suitable for hours of cluster time but not for years.
 """
 
-from typing import TYPE_CHECKING
-
 from scheduler.model.events import MemberUp
 from sim.gossip.world import GossipWorld, SimNode, event_of
 from sim.network import Link, Network
-
-if TYPE_CHECKING:
-    from sim.agents.machines import Host, Machines
+lazy from sim.agents.machines import Host, Machines
 
 
 class AgentGossip:

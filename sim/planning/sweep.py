@@ -19,6 +19,8 @@ from pathlib import Path
 from types import ModuleType
 from typing import IO, Any
 
+lazy import cloudpickle
+
 from scheduler.text_encoding import BadText, parse_json
 from sim.errors import BadTrace, BadValue
 
@@ -119,8 +121,6 @@ def _start_workers(work: Work, count: int) -> Pool:
     """Fork the workers, which then share the traces. Windows cannot fork, so it sends each worker a copy."""
     if "fork" in multiprocessing.get_all_start_methods():
         return multiprocessing.get_context("fork").Pool(count, _init_worker, (work,))
-    import cloudpickle
-
     pickled = cloudpickle.dumps(work)
     main = sys.modules["__main__"]
     sys.modules["__main__"] = ModuleType("__main__")  # Otherwise each worker would run the user's program again.

@@ -15,7 +15,8 @@ ROOT = Path(__file__).parents[2]
 IMPORT_EVERYTHING = """
 import sys
 sys.path.insert(0, sys.argv[1])
-sys.modules.update(dict.fromkeys("fofoca_cli node scheduler cluster sim fcntl pwd grp resource termios trio click".split()))
+sys.modules.update(dict.fromkeys("fofoca_cli node scheduler cluster sim".split()))
+sys.modules.update(dict.fromkeys("fcntl pwd grp resource termios trio click".split()))
 import fofoca
 assert fofoca.__file__.startswith(sys.argv[1])
 assert [name for name in sys.modules if name.startswith("fofoca.")] == []

@@ -44,7 +44,7 @@ def test_ctrl_c_reports_number_of_seeds_tried(fofoca: Callable[..., Any], monkey
             raise KeyboardInterrupt
         return real(seed, *arguments, **words)
 
-    monkeypatch.setattr(sim.faults.world, "run_world", pressed_at_seven)
+    monkeypatch.setattr("fofoca_cli.sim.worlds.run_world", pressed_at_seven)
     done = fofoca("sim", "world", "--nodes", "3", "--homes", "1", "--jobs", "3", "--seed", "5", "--seeds", "9")
     assert (done.code, done.out) == (130, "2 seeds starting at 5: none violated a guarantee\n")
     assert "interrupted after 2 of 9 seeds" in done.err

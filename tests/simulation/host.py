@@ -6,7 +6,7 @@ import socket
 import traceback
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -25,9 +25,7 @@ from tests.simulation.edges.programs import SimulatedCaddy, SimulatedRestic
 from tests.simulation.edges.runtime import Workloads, open_runtime
 from tests.simulation.edges.start_forecast import compute_forecast
 from tests.simulation.edges.tripwire import Tripwire
-
-if TYPE_CHECKING:
-    from tests.simulation.cluster import Cluster
+lazy from tests.simulation.cluster import Cluster
 
 API_PORT = 8642
 GOSSIP_PORT = 7946

@@ -1,13 +1,11 @@
 """Follow the published ports of services through the hosts' rules, and record where they lead after every change."""
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from cluster.address_book import is_within
 from tests.simulation.task_network import address
-
-if TYPE_CHECKING:
-    from tests.simulation.cluster import Cluster, Host, Run
+lazy from tests.simulation.cluster import Cluster, Host, Run
 
 
 class Fault(NamedTuple):

@@ -1,13 +1,11 @@
 """Record when containers gain and lose their paths to each other, after every change of a host's rules or routes."""
 
 import itertools
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from tests.simulation.published_ports import PublishedPorts
 from tests.simulation.task_network import address
-
-if TYPE_CHECKING:
-    from tests.simulation.cluster import Cluster, Run
+lazy from tests.simulation.cluster import Cluster, Run
 
 HOSTS_MAX = 20
 """Larger clusters exist only in benchmarks, where comparing all pairs after each change would take hours."""

@@ -42,11 +42,15 @@ def relative(path: Path) -> str:
 
 
 def imported_names(path: Path) -> Iterator[str]:
-    for node in portable_nodes(parsed(path)):
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            yield from (f"{node.module}.{alias.name}" for alias in node.names)
+    """Yield the names that the portable code imports. A lazy import counts only if that code uses its name."""
+    nodes = list(portable_nodes(parsed(path)))
+    used = {node.id for node in nodes if isinstance(node, ast.Name)}
+    for node in nodes:
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            prefix = f"{node.module}." if isinstance(node, ast.ImportFrom) else ""
+            for alias in node.names:
+                if not node.is_lazy or (alias.asname or alias.name.partition(".")[0]) in used:
+                    yield prefix + alias.name
 
 
 def portable_nodes(node: ast.AST) -> Iterator[ast.AST]:
@@ -55,10 +59,12 @@ def portable_nodes(node: ast.AST) -> Iterator[ast.AST]:
         return
     yield node
     is_guard = isinstance(node, ast.If) and ast.unparse(node.test).startswith(LINUX_TESTS)
+    annotation = getattr(node, "annotation", None) or getattr(node, "returns", None)
     for child in node.orelse if is_guard else ast.iter_child_nodes(node):
         if _requires_linux(child):
             return
-        yield from portable_nodes(child)
+        if child is not annotation:
+            yield from portable_nodes(child)
 
 
 def _requires_linux(statement: ast.AST) -> bool:

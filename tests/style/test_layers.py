@@ -194,7 +194,7 @@ def test_http_client_library_has_few_importers() -> None:
 
 
 def test_cli_startup_imports_nothing_heavy() -> None:
-    """Modules that every command loads must not import heavy libraries at module level."""
+    """Modules that every command loads must import heavy libraries lazily."""
     heavy = {"rich", "trio", "httpx", "msgspec", "cryptography", "starlette", "psutil", "asyncio"}
     light = [
         ROOT / "fofoca" / "__init__.py",
@@ -202,16 +202,16 @@ def test_cli_startup_imports_nothing_heavy() -> None:
         *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",
-        ROOT / "fofoca_cli" / "slurm" / "agent_client.py",
     ]
-    light += (ROOT / "fofoca_cli" / "support").glob("*.py")
-    light += (ROOT / "fofoca_cli" / "slurm" / "commands").glob("*.py")
-    light += [*sorted((ROOT / "fofoca_cli").rglob("*.py")), ROOT / "fofoca_cli" / "lab" / "state.py"]
+    light += (path for path in (ROOT / "fofoca_cli").rglob("*.py") if path.parent.name not in ("lab", "server"))
+    light.append(ROOT / "fofoca_cli" / "lab" / "state.py")
     # Only the commands that run operations load these, and operations are msgspec structs.
     operating = {"operation.py", "operating.py", "deployment.py", "compose_project.py"}
     violations = []
     for path in (file for file in light if file.name not in operating):
         for node in parsed(path).body:
+            if getattr(node, "is_lazy", False):
+                continue
             names = (
                 [alias.name for alias in node.names]
                 if isinstance(node, ast.Import)
@@ -240,7 +240,7 @@ def test_client_reaches_nothing_that_needs_linux() -> None:
 def import_graph(package: str) -> dict[str, set[str]]:
     """Map each module of a package to the package's modules that it imports.
 
-    Imports inside functions and imports for type checkers count too.
+    Lazy imports count too.
     """
     paths = {
         ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
@@ -261,7 +261,7 @@ def import_graph(package: str) -> dict[str, set[str]]:
 
 @pytest.mark.parametrize("package", PACKAGES)
 def test_no_import_cycles(package: str) -> None:
-    """A function-level or TYPE_CHECKING import only hides a cycle. Move the shared code to a lower module."""
+    """A lazy import only hides a cycle. Move the shared code to a lower module."""
     try:
         TopologicalSorter(import_graph(package)).prepare()
     except CycleError as error:

@@ -133,3 +133,24 @@ def test_only_declared_packages_are_at_top_level() -> None:
         "docs",
         "tools",
     }
+
+
+def test_no_file_has_the_markers_of_a_merge_conflict() -> None:
+    marked = [path for path in (ROOT / "docs").rglob("*.md") if re.search(r"^(<{7}|>{7}) ", path.read_text(), re.M)]
+    assert not marked
+
+
+@pytest.mark.slow
+def test_fields_do_not_load_lazy_imports() -> None:
+    """Dataclasses, named tuples and structs evaluate their annotations at once, so a lazy type must be quoted."""
+    violations = []
+    for path in SOURCES:
+        body = parsed(path).body
+        imports = [node for node in body if getattr(node, "is_lazy", False)]
+        slow = [node for node in imports if getattr(node, "module", "") not in ("collections.abc", "fofoca.documents")]
+        lazy = {alias.asname or alias.name for node in slow for alias in node.names}
+        classes = [node for node in body if isinstance(node, ast.ClassDef) and (node.bases or node.decorator_list)]
+        for field in (field for node in classes for field in node.body if isinstance(field, ast.AnnAssign)):
+            if lazy & {name.id for name in ast.walk(field.annotation) if isinstance(name, ast.Name)}:
+                violations.append(f"{path.relative_to(ROOT)}:{field.lineno}")
+    assert not violations

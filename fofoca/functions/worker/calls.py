@@ -7,6 +7,8 @@ import pickle
 import sys
 import time
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
+lazy from collections.abc import Iterator
+lazy from typing import Any
 
 from . import modules, results
 from .budget import Budget
@@ -23,9 +25,6 @@ from .surroundings import surroundings
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
 
 GROUP_S = 0.001
 GROUP_CALLS_MAX = 100

@@ -2,13 +2,12 @@
 
 import io
 import pickle
+lazy from collections.abc import Iterator
+lazy from typing import Any
 
 from .loading import stored
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
-    from typing import Any
 
 
 def isolated(calls: list[Any]) -> Iterator[Any]:

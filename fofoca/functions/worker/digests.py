@@ -10,11 +10,10 @@ from collections import deque
 from functools import lru_cache, partial
 from itertools import islice
 from types import CodeType, FunctionType, MemberDescriptorType, MethodType, ModuleType
+lazy from collections.abc import Container, Iterator
+lazy from typing import Any
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterator
-    from typing import Any
 
 ITEMS_MAX = 1_000
 DEPTH_MAX = 8

@@ -12,13 +12,12 @@ import os
 import pickle
 import sys
 import warnings
+lazy from collections.abc import Callable
+lazy from typing import Any
 
 from .layout import LIVE, OFFSET_BYTES, path_of
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import Any
 
 OUTPUT_CHARS_MAX = 64 << 10
 WARNINGS_MAX = 100

@@ -6,13 +6,12 @@ a generator itself. Seeding it here would silently replace the numbers that the 
 
 import pickle
 import sys
+lazy from collections.abc import Container, Iterable
+lazy from typing import Any
 
 from .risks import REPEATED_NUMBERS, Refusal, is_accepted
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container, Iterable
-    from typing import Any
 
 ENTROPY_BITS_MIN = 97
 """Without a seed, NumPy takes 128 bits from the system."""

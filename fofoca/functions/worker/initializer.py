@@ -2,14 +2,13 @@
 
 import pickle
 import sys
+lazy from collections.abc import Iterable, Iterator
+lazy from typing import Any
 
 from .generators import generators
 from .module_state import module_state
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Iterator
-    from typing import Any
 
 
 class _ClassAttributes:

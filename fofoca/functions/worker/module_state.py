@@ -6,15 +6,14 @@ If the client could not send a value, a call fails when it uses the variable. Se
 import os
 import pickle
 import sys
+lazy from collections.abc import Container
+lazy from types import ModuleType
+lazy from typing import Any
 
 from .layout import MODULE_STATE, path_of
 from .risks import MODULE_VARIABLES, Refusal, is_accepted
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Container
-    from types import ModuleType
-    from typing import Any
 
 ClientVariables = dict[str, tuple[int, bool, bytes | None]]
 """For each variable of a module, its digest, whether the executor has seen it change, and its pickle if it is sent."""

@@ -10,14 +10,13 @@ import os
 import pickle
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+lazy from typing import Any
 
 from .generators import generators
 from .layout import DIRECTORY, MODULES, ORIGINS, PACKAGE_NAME, ROOT, path_of
 from .module_state import module_state
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from typing import Any
 
 _STUBS = DIRECTORY + "/stubs"
 _STUB = f"import {PACKAGE_NAME}.modules\n{PACKAGE_NAME}.modules.replace_stub(__name__)\n".encode()

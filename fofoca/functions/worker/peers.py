@@ -10,13 +10,12 @@ import sys
 import threading
 from contextlib import contextmanager, suppress
 from functools import cache
+lazy import ssl
+lazy from collections.abc import Iterator
 
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, path_of
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    import ssl
-    from collections.abc import Iterator
 
 CONNECT_TIMEOUT_S = 3.0
 STALL_TIMEOUT_S = 15.0

@@ -4,13 +4,12 @@ import io
 import os
 import pickle
 import sys
+lazy from collections.abc import Callable
+lazy from typing import IO, Any
 
 from .layout import CHUNK_BYTES, OBJECTS, RESULT, VALUE_PREFIX, path_of
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable
-    from typing import IO, Any
 
 MAPPED_BYTES_MIN = 8 << 20
 """Smaller buffers are copied, because each map needs a file descriptor."""

@@ -15,6 +15,7 @@ import pickle
 import signal
 import sys
 import time
+lazy from collections.abc import Iterator
 
 from .events import events
 from .layout import DIRECTORY, JOURNAL, RESULT, UNFINISHED, path_of
@@ -22,8 +23,6 @@ from .results import dump_value
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterator
 
 CRASH = "fofoca-crash"
 """The first argument of the ChildProcessError that stands for a crash. The second is the reason."""

@@ -21,6 +21,8 @@ import socket
 import sys
 import threading
 import time
+lazy from collections.abc import Callable, Iterator
+lazy from typing import IO, Any
 
 from . import modules, peers, results
 from .calls import run_batch, run_calls
@@ -44,9 +46,6 @@ from .supervisor import Supervisor
 from .work_directory import work_directory
 
 TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Callable, Iterator
-    from typing import IO, Any
 
 CONNECT_TIMEOUT_S = 60.0
 """The time for which a warm worker waits for its client."""

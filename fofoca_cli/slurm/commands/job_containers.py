@@ -19,6 +19,7 @@ from fofoca_cli.slurm.options.steps import (
 from fofoca_cli.support.exec_session import ExecSession, retry_while_unreachable
 from node.base.errors import ApiProblem, ClientError
 from scheduler.model.layout import RANK_STRIDE
+lazy from fofoca_cli.support import connect
 
 STEPS_FILE = "/run/job/steps"
 """This file exists only inside a job (srun.c)."""
@@ -36,8 +37,6 @@ def step_agents() -> Agents:
     api_address = os.environ.get("FOFOCA_API", "")
     if "FOFOCA_JOB_ID" in os.environ and api_address.startswith("unix:"):
         return Agents([parse_address(api_address)], None)
-    from fofoca_cli.support import connect
-
     return connect.agents()
 
 

@@ -5,6 +5,7 @@ import subprocess
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import ExitStack, closing
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from fofoca_cli.slurm.commands.job_containers import JobContainers
 from fofoca_cli.slurm.commands.step_claim import read_events, session_lines
@@ -26,8 +27,6 @@ def prepare_servers(containers: JobContainers, node_ranks: Mapping[int, Sequence
 
     `node_ranks` has the ranks by index into the job's nodes.
     """
-    from concurrent.futures import ThreadPoolExecutor
-
     relay_node = containers.local_index or 0
     with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
         codes = threads.map(lambda node: containers.exit_code(node, SERVER), {relay_node, *node_ranks})

@@ -8,6 +8,8 @@ import sys
 from collections.abc import Callable, Sequence
 from contextlib import redirect_stderr, suppress
 from typing import Any, NoReturn, TextIO, cast
+lazy import resource
+lazy from importlib import import_module
 
 from fofoca_cli.slurm.agent_client import ClusterUnreachable
 from fofoca_cli.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
@@ -19,6 +21,8 @@ from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_
 from node.host.running_release import retain_modules
 from node.host.slurm_commands import LONG_COMMANDS
 from node.host.slurm_commands import SLURM_COMMANDS as COMMANDS
+lazy from fofoca_cli.slurm.options import sbatch_options as options
+lazy from fofoca_cli.slurm.options.submission_messages import invalid_option_message
 
 VERSION = "slurm 23.11.4"
 """The Slurm version whose options and formats the commands implement. Other tools parse it."""
@@ -184,8 +188,6 @@ def _has_working_directory() -> bool:
 
 def _tight_limits() -> str:
     """Return the options of `ulimit` for the limits that are low enough to prevent this process from having threads."""
-    import resource
-
     minimums = {
         "-d": (resource.RLIMIT_DATA, 1 << 30),
         "-v": (resource.RLIMIT_AS, 1 << 30),
@@ -204,8 +206,6 @@ def _report_invalid_value(name: str, error: InvalidValue) -> int:
     message = str(error)
     code = 1
     if name in ("sbatch", "srun", "salloc"):
-        from fofoca_cli.slurm.options.submission_messages import invalid_option_message
-
         sentence, code = invalid_option_message(error)
         message = f"{message}\n{sentence}"
     print("\n".join(f"{name}: error: {line}" for line in message.splitlines()), file=sys.stderr)
@@ -221,10 +221,6 @@ USAGE_ARGUMENTS = {
 
 
 def _help(name: str, kind: str) -> str:
-    from importlib import import_module
-
-    from fofoca_cli.slurm.options import sbatch_options as options
-
     tables = {"sbatch": options.SBATCH, "srun": options.SRUN, "salloc": options.SALLOC}
     module = import_module(f"fofoca_cli.slurm.commands.{name}")
     table = tables.get(name) or module.OPTIONS
@@ -237,7 +233,5 @@ def _help(name: str, kind: str) -> str:
 
 
 def _command(name: str) -> Command:
-    from importlib import import_module
-
     command: Command = import_module(f"fofoca_cli.slurm.commands.{name}").main
     return command

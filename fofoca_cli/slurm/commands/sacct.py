@@ -50,6 +50,8 @@ from fofoca_cli.slurm.syntax import parse_time
 from node.base.errors import InvalidValue
 from node.base.terminal.streams import print_file
 from scheduler.model.ranges import Ranges
+lazy from fofoca_cli.slurm.output.documents import jobs_document
+lazy from node.base.notation.timestamps import parse_timestamp
 
 OPTIONS = table_of(
     values="accounts/A array-jobs clusters/M constraints/C delimiter endtime/E format/o gid/g group "
@@ -103,8 +105,6 @@ def main(arguments: Sequence[str]) -> int:
     if "batch-script" in parsed:
         _print_scripts({record.line.job["id"] for record in shown})
     elif "json" in parsed or "yaml" in parsed:
-        from fofoca_cli.slurm.output.documents import jobs_document
-
         print(jobs_document([record.line for record in shown if not record.step]))
     else:
         print_lines(record_table(columns, shown, parsed))
@@ -257,8 +257,6 @@ def _overlaps(first_unix_s: float, last_unix_s: float, since_s: float, until_s: 
 def _timestamp_option(parsed: ParsedOptions, option: str, default: float) -> float:
     if option not in parsed:
         return default
-    from node.base.notation.timestamps import parse_timestamp  # imported lazily: it loads `decimal`
-
     return parse_timestamp(parsed.get(option), option, time.time(), past=True)
 
 

@@ -11,6 +11,8 @@ from fofoca_cli.slurm.cluster_name import cluster_name
 from fofoca_cli.slurm.options.clusters import check_cluster_names
 from fofoca_cli.slurm.options.option_parser import OptionError
 from node.base.errors import InvalidValue
+lazy from fofoca_cli.slurm.site_import.account_dump import format_dump, omitted_from_dump, read_dump
+lazy from scheduler.text_encoding import BadText, decode_text
 
 FILE_BYTES_MAX = 16 << 20
 
@@ -29,9 +31,6 @@ def _arguments(words: Sequence[str]) -> tuple[str, list[str]]:
 
 def load(words: Sequence[str], *, quiet: bool) -> int:
     """Add and change the accounts, users and QOS of a file. Nothing is removed."""
-    from fofoca_cli.slurm.site_import.account_dump import read_dump
-    from scheduler.text_encoding import BadText, decode_text
-
     path, positionals = _arguments(words)
     if "clean" in map(str.lower, positionals):
         raise OptionError("error: `clean` is not supported. Delete the obsolete accounts and users instead.")
@@ -66,8 +65,6 @@ def load(words: Sequence[str], *, quiet: bool) -> int:
 
 def dump(words: Sequence[str]) -> int:
     """Write the accounts, users and QOS to a file, by default CLUSTER.cfg."""
-    from fofoca_cli.slurm.site_import.account_dump import format_dump, omitted_from_dump
-
     path, positionals = _arguments(words)
     name = positionals[0] if positionals else cluster_name()
     check_cluster_names(name, "`sacctmgr dump`", cluster_name)

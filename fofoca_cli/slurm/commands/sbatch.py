@@ -35,6 +35,10 @@ from node.base.errors import NodeError
 from node.base.notation.output_paths import missing_directory_warnings
 from node.base.terminal.streams import discard_output
 from node.host.login_environment import login_environment
+lazy from fofoca_cli.slurm.options.foreign_directives import foreign_options
+lazy from fofoca_cli.slurm.options.steps import describe_options
+lazy from fofoca_cli.support import connect
+lazy from fofoca_cli.support.waiting import wait_for
 
 BAD_OPTION = 255
 
@@ -69,8 +73,6 @@ def main(arguments: Sequence[str]) -> int:
         options,
     )
     if "verbose" in options:
-        from fofoca_cli.slurm.options.steps import describe_options
-
         print("\n".join(f"sbatch: {line}" for line in describe_options(components[0])), file=sys.stderr)
     submission = _submission(text, parsed.words, options)
     for warning in submission_warnings(options):
@@ -99,8 +101,6 @@ def _effective_options(
     """Return the options of each component. As in Slurm, #PBS and #BSUB take precedence over #SBATCH."""
     from_variables = from_environment("SBATCH", SBATCH, os.environ)
     if "#PBS" in text or "#BSUB" in text:
-        from fofoca_cli.slurm.options.foreign_directives import foreign_options
-
         options = {**directives[0].values, **from_variables, **typed[0].values}
         if "ignore-pbs" in directives[0]:  # SBATCH_IGNORE_PBS=0 does not revoke it.
             options["ignore-pbs"] = ""
@@ -182,9 +182,6 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     _print_job_id(job, options)
     if "wait" not in options:
         return 0
-    from fofoca_cli.support import connect
-    from fofoca_cli.support.waiting import wait_for
-
     finished_job = wait_for(connect.agents(), job, None, known=True)
     assert finished_job is not None  # There is no deadline.
     if finished_job["state"] == "succeeded":

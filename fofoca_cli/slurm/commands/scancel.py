@@ -33,6 +33,7 @@ from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import ELEMENTS_FROM
 from scheduler.model.ranges import intersect_ranges, union_ranges
+lazy from fofoca_cli.slurm.commands.job_containers import run_in_task, step_agents
 
 OPTIONS = table_of(
     values="account/A jobname/n name clusters/M partition/p qos/q reservation/R signal/s state/t user/u nodelist/w",
@@ -179,8 +180,6 @@ def _is_step_selected(agent: AgentClient, parsed: ParsedOptions, step: _Step, *,
 
 def _cancel_step(agent: AgentClient, parsed: ParsedOptions, step: _Step) -> int:
     """Signal a step such as `7.0` or `7_3.0` through its `srun`, which forwards the signal."""
-    from fofoca_cli.slurm.commands.job_containers import run_in_task, step_agents
-
     job, index = current_task(agent, step.job)
     try:
         code = run_in_task(

@@ -38,6 +38,7 @@ from node.base.terminal.streams import print_file
 from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import SET_DOWN
+lazy from fofoca_cli.slurm.output.documents import document
 
 OPTIONS = table_of(
     values="clusters/M",
@@ -465,8 +466,6 @@ def _ping(as_json: bool) -> int:
     nodes = AgentClient().list_nodes()
     leader = next((node["name"] for node in nodes if node["leader"]), "none")
     if as_json:
-        from fofoca_cli.slurm.output.documents import document
-
         print(document(pings=[{"hostname": leader, "pinged": "UP", "latency": 0, "mode": "primary"}]))
         return 0
     print(f"Slurmctld(primary) at {leader} is UP")

@@ -2,16 +2,13 @@
 
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
-from typing import TYPE_CHECKING
 
 from fofoca.warning_kinds import relayed
 from fofoca_cli.slurm.agent_client import AgentClient, warn
 from fofoca_cli.slurm.options.option_parser import OptionError
 from node.base.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
-
-if TYPE_CHECKING:
-    from fofoca.documents import SwitchedHostsDocument
+lazy from fofoca.documents import SwitchedHostsDocument
 
 POWER_STATES = ("power_down", "power_down_asap", "power_down_force", "power_up", "cancel_reboot")
 

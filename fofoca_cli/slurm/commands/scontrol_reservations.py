@@ -9,6 +9,7 @@ from fofoca_cli.slurm.agent_client import AgentClient
 from fofoca_cli.slurm.options.option_parser import OptionError
 from fofoca_cli.slurm.syntax import parse_time
 from node.base.notation.host_lists import expand_hosts
+lazy from node.base.notation.timestamps import parse_timestamp
 
 FIELDS = ("ReservationName", "StartTime", "EndTime", "Duration", "Nodes", "Users", "Accounts", "Flags")
 IMPLIED_FLAGS = frozenset({"", "MAINT", "IGNORE_JOBS"})
@@ -55,8 +56,6 @@ def reservation_body(fields: Mapping[str, str], now_unix_s: float) -> dict[str, 
         raise OptionError(f"error: Flags={fields['Flags']} is not supported. Use only MAINT and IGNORE_JOBS.")
     users = [user for user in fields.get("Users", "").split(",") if user]
     accounts = [account for account in fields.get("Accounts", "").split(",") if account]
-    from node.base.notation.timestamps import parse_timestamp  # imported lazily: it loads `decimal`
-
     start_unix_s = parse_timestamp(fields["StartTime"], "StartTime", now_unix_s)
     if fields.get("EndTime"):
         end_unix_s = parse_timestamp(fields["EndTime"], "EndTime", now_unix_s)

@@ -18,6 +18,10 @@ from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.slurm.step_fetcher import StepFetcher
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import compress_hosts, expand_hosts, hosts_in_order
+lazy from fofoca_cli.slurm.output import node_documents
+lazy from fofoca_cli.slurm.output.accounting import running_steps
+lazy from fofoca_cli.slurm.output.configuration import configuration
+lazy from fofoca_cli.slurm.output.documents import document, jobs_document
 
 KINDS = {
     "hostnames hostname": "hostnames", "hostlist": "hostlist", "hostlistsorted": "hostlistsorted",
@@ -52,8 +56,6 @@ def show(words: Sequence[str], *, one_line: bool, as_json: bool, details: bool =
 
 
 def _config(_: str) -> str:
-    from fofoca_cli.slurm.output.configuration import configuration
-
     agent = AgentClient()
     values = configuration(agent.list_settings(), agent.list_nodes())
     return "\n".join(f"{name:<23} = {text}" for name, text in sorted(values.items()))
@@ -127,9 +129,6 @@ def _show_others(kind: str, value: str, one_line: bool, as_json: bool) -> int:
             shown = [entries.node_entry(node, all_partitions) for node in named_nodes]
     if not as_json:
         return _print(shown, one_line, kind, value)
-    from fofoca_cli.slurm.output import node_documents
-    from fofoca_cli.slurm.output.documents import document
-
     converters: Mapping[str, Callable[[Any], object]] = {
         "reservation": node_documents.reservation_document,
         "license": node_documents.licence_document,
@@ -177,8 +176,6 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
     if kind == "step":
         shown = [line for line in _steps(agent, shown) if step in ("", str(line.job["id"]).partition(".")[2])]
     if as_json:
-        from fofoca_cli.slurm.output.documents import document, jobs_document
-
         if kind == "step":
             print(document(steps=[_step_document(line) for line in shown]))
         else:
@@ -190,8 +187,6 @@ def _show_jobs(kind: str, value: str, one_line: bool, as_json: bool, details: bo
 
 
 def _steps(agent: AgentClient, running: Sequence[JobRow]) -> Iterator[JobRow]:
-    from fofoca_cli.slurm.output.accounting import running_steps
-
     steps_of = StepFetcher(agent)
     for line in running:
         if line.state == "RUNNING":

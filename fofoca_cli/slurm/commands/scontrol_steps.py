@@ -16,6 +16,8 @@ from fofoca_cli.slurm.options.job_selection import current_task, matches_selecto
 from fofoca_cli.slurm.options.option_parser import OptionError
 from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.slurm.syntax import parse_time
+lazy from fofoca_cli.slurm.commands.job_containers import run_in_task, step_agents
+lazy from fofoca_cli.slurm.commands.step_claim import LIMIT_MAX
 
 ROW = "{:<8} {:<8} {:<8} {:<7} {:<8}"
 
@@ -108,9 +110,6 @@ def pid_info(words: Sequence[str]) -> int:
 
 def update_step(step_id: str, assignments: Mapping[str, str]) -> int:
     """Set or change the time limit of a step, or of all running steps of a job."""
-    from fofoca_cli.slurm.commands.job_containers import run_in_task, step_agents
-    from fofoca_cli.slurm.commands.step_claim import LIMIT_MAX
-
     if len(assignments) != 1 or not "timelimit".startswith(next(iter(assignments))):
         raise OptionError("error: Only a step's time limit can be changed, as in `update StepId=7.0 TimeLimit=30`.")
     (text,) = assignments.values()

@@ -19,6 +19,7 @@ from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from scheduler.model.formatting import format_elapsed
 from scheduler.model.ranges import Ranges, ranges_contain
+lazy from fofoca_cli.slurm.output.job_columns import group_name
 
 OPTIONS = table_of(
     flags="debug/d help/h",
@@ -55,8 +56,6 @@ def main(arguments: Sequence[str]) -> int:
 
 
 def _report(agent: AgentClient, job: ListedJob, ranges: Ranges) -> list[str]:
-    from fofoca_cli.slurm.output.job_columns import group_name
-
     rows = [row for row in lines(job) if matches_selector(row, job["id"], ranges)]
     tasks = [task for task in job["listed"] if not ranges or ranges_contain(ranges, task["index"])]
     if not rows:

@@ -29,6 +29,8 @@ from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.notation.host_lists import compress_hosts, expand_hosts
 from node.base.terminal.streams import verbatim
 from scheduler.model.formatting import format_elapsed
+lazy from fofoca_cli.slurm.output.documents import document
+lazy from fofoca_cli.slurm.output.node_documents import node_document, sinfo_document
 
 DEFAULT = "%#P %.5a %.10l %.6D %.6t %N"
 SUMMARY = "%#P %.5a %.10l %.16F %N"
@@ -74,9 +76,6 @@ def _show(parsed: ParsedOptions) -> None:
     if "partition" in parsed:
         shown_partitions = [partition for partition in shown_partitions if partition.name in parsed.each("partition")]
     if "json" in parsed or "yaml" in parsed:
-        from fofoca_cli.slurm.output.documents import document
-        from fofoca_cli.slurm.output.node_documents import node_document, sinfo_document
-
         rows = [sinfo_document(partition, node) for partition in shown_partitions for node in partition.nodes]
         print(document(sinfo=rows, nodes=[node_document(node, shown_partitions) for node in nodes]))
         return

@@ -32,6 +32,10 @@ from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE
 from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import expand_hosts
+lazy from fofoca_cli.slurm.commands.squeue_starts import add_forecast
+lazy from fofoca_cli.slurm.output.accounting import running_steps
+lazy from fofoca_cli.slurm.output.documents import jobs_document
+lazy from fofoca_cli.slurm.step_fetcher import StepFetcher
 
 MIN_JOB_AGE_S = 300.0
 """Slurm's MinJobAge: how long squeue lists a finished job."""
@@ -101,8 +105,6 @@ def _show(parsed: ParsedOptions) -> int:
     if as_json or "S" in parsed.get("sort") or any(field.column.header in ESTIMATE_COLUMNS for field in fields):
         agent.add_expected_starts(jobs)
     if "start" in parsed:
-        from fofoca_cli.slurm.commands.squeue_starts import add_forecast
-
         add_forecast(agent, jobs)
     selectors = ResolvedIds(jobs).current_runs(*wanted) if wanted else []
     rows = sorted(
@@ -116,8 +118,6 @@ def _show(parsed: ParsedOptions) -> int:
     if "array" in parsed:
         rows = [row for line in rows for row in one_row_per_element(line)]
     if as_json:
-        from fofoca_cli.slurm.output.documents import jobs_document
-
         print(jobs_document(rows, missing_jobs_warning(missing) if missing else ""))
         return agent.listing_code
     print_date(parsed)
@@ -134,9 +134,6 @@ def _job(word: str) -> tuple[int, Any]:
 
 def _steps(agent: AgentClient, parsed: ParsedOptions, shown: Iterable[JobRow]) -> Iterator[JobRow]:
     """Yield the running steps, optionally only those selected by step ID or job ID."""
-    from fofoca_cli.slurm.output.accounting import running_steps
-    from fofoca_cli.slurm.step_fetcher import StepFetcher
-
     wanted_ids = parsed.each("steps")
     steps_of = StepFetcher(agent)
     for line in shown:

@@ -34,6 +34,21 @@ from fofoca_cli.slurm.options.steps import (
     step_request,
 )
 from fofoca_cli.slurm.own_job import parse_current_job
+lazy from fofoca_cli.slurm.agent_client import AgentClient
+lazy from fofoca_cli.slurm.commands.allocation import (
+    NewAllocation,
+    allocation_request,
+    immediate_timeout_s,
+    print_expected_start,
+    read_allocation,
+)
+lazy from fofoca_cli.slurm.commands.broadcast_script import RECEIVE_SCRIPT
+lazy from fofoca_cli.slurm.commands.terminal import pty_step
+lazy from fofoca_cli.slurm.options.job_selection import current_task
+lazy from fofoca_cli.slurm.options.request import environment as chosen_environment
+lazy from fofoca_cli.slurm.options.request import node_constraints
+lazy from node.api.schema.syntax import parse_constraints
+lazy from scheduler.placement.fit import first_unmet
 
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
 """This variable is set for the steps of a heterogeneous job that was created from the same options."""
@@ -70,10 +85,6 @@ def main(arguments: Sequence[str]) -> int:
 
 def _other_allocation(agents: Agents, job: str) -> SlurmAllocation:
     """Return the allocation of a job that this process's environment does not describe."""
-    from fofoca_cli.slurm.agent_client import AgentClient
-    from fofoca_cli.slurm.commands.allocation import read_allocation
-    from fofoca_cli.slurm.options.job_selection import current_task
-
     number, index = current_task(AgentClient(), parse_current_job(job))
     return on_named_component(read_allocation(agents, number, index), job)
 
@@ -106,10 +117,6 @@ def _in_existing_job(parsed: ParsedOptions, job: str) -> int:
 
 def _exclude_nodes_without_features(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> None:
     """Apply a step's --constraint by adding to its --exclude."""
-    from fofoca_cli.slurm.options.request import node_constraints
-    from node.api.schema.syntax import parse_constraints
-    from scheduler.placement.fit import first_unmet
-
     rules = tuple(rule for text in node_constraints(parsed.values) for rule in parse_constraints(text))
     suitable = {node["name"] for node in agents.list_nodes().json() if first_unmet(rules, node["labels"]) is None}
     if suitable.isdisjoint(allocation.shown):
@@ -124,8 +131,6 @@ def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> 
     if "bcast" in parsed:
         parsed.words = [_broadcast(agents, allocation, parsed), *parsed.words[1:]]
     if "pty" in parsed:
-        from fofoca_cli.slurm.commands.terminal import pty_step
-
         return pty_step(agents, allocation, parsed, environment)
     words = list(parsed.words)
     if "multi-prog" in parsed:
@@ -142,8 +147,6 @@ def _run(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> 
 
 def _broadcast(agents: Agents, allocation: SlurmAllocation, parsed: ParsedOptions) -> str:
     """Copy the step's program to all of the job's nodes, and return its path there."""
-    from fofoca_cli.slurm.commands.broadcast_script import RECEIVE_SCRIPT
-
     source = shutil.which(parsed.words[0])
     if source is None or not os.access(source, os.R_OK):
         raise OptionError(f"error: --bcast cannot copy {parsed.words[0]}: it is not a readable program on this node")
@@ -193,8 +196,6 @@ def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[
         exported["PATH"] = os.pathsep.join(filter(None, (program_directory, exported.get("PATH"))))
     export = parsed.get("export") or os.environ.get("SLURM_EXPORT_ENV", "ALL")
     if export != "ALL":
-        from fofoca_cli.slurm.options.request import environment as chosen_environment
-
         retained = {name: value for name, value in exported.items() if name.startswith(("SLURM_", "PATH"))}
         exported = {**retained, **chosen_environment(export, exported)}
     return {**exported, **{name: value for name, value in allocation.variables.items() if name.startswith("SLURM_")}}
@@ -202,13 +203,6 @@ def _environment(parsed: ParsedOptions, allocation: SlurmAllocation) -> Mapping[
 
 def _in_new_job(components: Sequence[ParsedOptions]) -> int:
     """Run a step in a job of its own."""
-    from fofoca_cli.slurm.commands.allocation import (
-        NewAllocation,
-        allocation_request,
-        immediate_timeout_s,
-        print_expected_start,
-    )
-
     parsed = components[0]
     request = allocation_request("srun", components, SRUN, os.path.basename(parsed.words[0]))
     if "multi-prog" in parsed:

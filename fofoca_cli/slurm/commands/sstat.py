@@ -3,6 +3,7 @@
 import sys
 from collections.abc import Sequence
 from functools import partial
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from fofoca.warning_kinds import as_advice
 from fofoca_cli.slurm.agent_client import AgentClient, warn
@@ -18,6 +19,7 @@ from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.slurm.step_fetcher import StepFetcher
 from node.base.errors import ClientError, NodeError
 from node.base.terminal.streams import verbatim
+lazy from fofoca_cli.slurm.commands.allocation import read_allocation
 
 OPTIONS = table_of(
     values="format/o jobs/j fields delimiter",
@@ -65,10 +67,6 @@ def _with_current_usage(record: AccountingRecord) -> AccountingRecord:
     """Measure a running step on its nodes. If that fails, its usage stays blank."""
     if record.usage.cpu_s is not None or record.step == "batch":
         return record
-    from concurrent.futures import ThreadPoolExecutor
-
-    from fofoca_cli.slurm.commands.allocation import read_allocation
-
     agents = step_agents()
     try:
         allocation = read_allocation(agents, record.line.job["id"], record.line.index or 0)

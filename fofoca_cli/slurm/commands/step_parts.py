@@ -8,6 +8,7 @@ import threading
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
+lazy from concurrent.futures import ThreadPoolExecutor
 
 from fofoca_cli.slurm.commands.job_containers import PART_COMMAND, JobContainers
 from fofoca_cli.slurm.commands.step_input import PartInput
@@ -228,8 +229,6 @@ def start_parts(
     remote_parts: dict[int, StepPart] = {}
     try:
         if len(others) > 1:
-            from concurrent.futures import ThreadPoolExecutor
-
             with ThreadPoolExecutor(CONCURRENT_SESSIONS_MAX) as threads:
                 futures = [
                     threads.submit(RemotePart, containers, node, step, launch_specs[node], outputs) for node in others

@@ -16,6 +16,7 @@ from fofoca_cli.slurm.site_settings import DEFAULT_PARTITION
 from fofoca_cli.slurm.syntax import parse_memory, parse_time
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import parse_dependencies
+lazy from node.base.notation.timestamps import parse_timestamp
 
 FIELDS = (
     "TimeLimit", "Priority", "Nice", "ArrayTaskThrottle", "MinMemoryNode", "MinMemoryCPU", "NumCPUs", "NumNodes",
@@ -158,8 +159,6 @@ def _until_s(end: str, start_unix_s: float) -> int:
 
 
 def _parse_timestamp(name: str, value: str) -> float:
-    from node.base.notation.timestamps import parse_timestamp
-
     return parse_timestamp(value, name, time.time())
 
 

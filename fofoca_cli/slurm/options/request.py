@@ -31,6 +31,7 @@ from node.base.notation.job_syntax import (
     parse_warning,
 )
 from scheduler.model.job_name import job_name
+lazy from node.base.notation.timestamps import parse_timestamp
 
 _JOB_PREFIXES = (
     "FOFOCA_", "SLURM_JOB_", "SLURM_ARRAY_", "SLURM_STEP", "SLURM_HET_", "SLURM_FOFOCA_", "SLURM_MEM_PER_",
@@ -325,8 +326,6 @@ def _queueing(options: Mapping[str, str]) -> dict[str, Any]:
     if options.get("dependency"):
         queueing |= parse_dependencies(current_dependencies(options["dependency"]), unit="m")
     if "begin" in options:
-        from node.base.notation.timestamps import parse_timestamp
-
         queueing["begin_unix_s"] = parse_timestamp(options["begin"], "begin", time.time())
     if "nice" in options:
         queueing["nice"] = number(options, "nice") if options["nice"] else NICE_DEFAULT
@@ -345,8 +344,6 @@ def deadline_fields(options: Mapping[str, str]) -> dict[str, float]:
     """Return the `queueing` fields for --deadline and --time-min, which the home node enforces. Raises InvalidValue."""
     if "deadline" not in options:
         return {}
-    from node.base.notation.timestamps import parse_timestamp  # imported lazily: rarely needed
-
     fields = {"deadline_unix_s": parse_timestamp(options["deadline"], "deadline", time.time())}
     limit_s = parse_time(options.get("time", "0"))
     time_min_s = parse_time(options.get("time-min", "0"), "time-min")

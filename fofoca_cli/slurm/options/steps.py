@@ -11,6 +11,7 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
+lazy import socket
 
 from fofoca.local_system import current_umask
 from fofoca_cli.slurm.options.distribution import Distribution, arbitrary_hosts, parse_distribution
@@ -437,8 +438,6 @@ def step_variables(
 
 def _own_address(nodes: Sequence[str]) -> str:
     """Return the address at which a step's nodes reach this process. Scripts use it for a rendezvous."""
-    import socket
-
     # Debian resolves a host's own name to a loopback address, so another node's name shows the route.
     for name in [node for node in nodes if node != os.environ.get("SLURMD_NODENAME")][:1]:
         with suppress(OSError), socket.socket(type=socket.SOCK_DGRAM) as probe:  # the name may not resolve

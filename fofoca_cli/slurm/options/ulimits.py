@@ -5,6 +5,7 @@ ulimits.c applies them. The hard limits on the node always cap the values.
 
 import sys
 from collections.abc import Mapping
+lazy import resource
 
 from node.base.errors import InvalidValue
 
@@ -26,8 +27,6 @@ def current_limits() -> dict[str, int]:
     """Return this process's soft limits. -1 means unlimited."""
     if sys.platform != "linux":  # Its limits would be wrong in the job.
         return {}
-    import resource
-
     limits = {name: resource.getrlimit(number)[0] for name, number in NAMES.items()}
     return {name: -1 if limit == resource.RLIM_INFINITY else limit for name, limit in limits.items()}
 

@@ -5,12 +5,15 @@ import re
 import time
 from collections.abc import Callable
 from typing import Any, Literal
+lazy import grp
 
 from fofoca_cli.slurm.cluster_name import cluster_name
 from fofoca_cli.slurm.component_rows import components_of
 from fofoca_cli.slurm.jobs import COMPACT, JobRow
 from fofoca_cli.slurm.output.columns import Column, normalize_name
 from fofoca_cli.slurm.syntax import format_extras, format_time
+lazy from scheduler.model.file_patterns import expand_file_pattern
+lazy from scheduler.model.resources import Resources
 
 NO_TIME = "N/A"
 ISO = "%Y-%m-%dT%H:%M:%S"
@@ -42,10 +45,8 @@ def format_timestamp(unix_s: float, missing: str = NO_TIME) -> str:
 
 def group_name(gid: int) -> str:
     """Return a group's name on this host, or its ID if it has none."""
-    from grp import getgrgid
-
     try:
-        return getgrgid(gid).gr_name
+        return grp.getgrgid(gid).gr_name
     except KeyError:
         return str(gid)
 
@@ -71,8 +72,6 @@ def expected_end(line: JobRow) -> float:
 
 def file_name(line: JobRow, field: Literal["stdin", "stdout", "stderr"]) -> str:
     """Return the path of a script's stdin, stdout or stderr file, leaving out details that only its node has."""
-    from scheduler.model.file_patterns import expand_file_pattern  # imported lazily: few tables need it
-
     spec = line.asked
     if field == "stdin":
         default_pattern = ""
@@ -201,8 +200,6 @@ def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> 
     former_weights = line.job.get("former_billing_weights", {})
     current_weights = former_weights.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
     if weights := line.result.get("billing_weights", current_weights):
-        from scheduler.model.resources import Resources  # imported lazily: slow, and few clusters have weights
-
         billing = int(round(Resources(1000 * cpus, memory_bytes, counts).weighted_sum(weights), 3))  # Slurm truncates
     gres = "".join(f",gres/{name.replace('/', ':')}={count}" for name, count in counts)
     return f"cpu={cpus},mem={memory(memory_bytes)},node={line.node_count},billing={billing}{gres}"

@@ -12,6 +12,9 @@ from fofoca_cli.slurm.site_settings import DEFAULT_PARTITION
 from fofoca_cli.slurm.syntax import format_extras, format_time
 from node.base.notation.host_lists import compress_hosts
 from scheduler.model.released_reasons import is_set_down, without_down_tag
+lazy from node.api.schema.syntax import parse_constraints
+lazy from scheduler.placement.fit import first_unmet
+lazy from scheduler.placement.requirements import operator_labels
 
 AmountsField = Literal["allocatable", "committed", "used"]
 RESERVED_STATE = "reserved_state"
@@ -185,9 +188,6 @@ def meets_all(node: PartialNodeDocument, constraints: Iterable[str]) -> bool:
 
 
 def _meets(labels: Mapping[str, str], text: str) -> bool:
-    from node.api.schema.syntax import parse_constraints
-    from scheduler.placement.fit import first_unmet
-
     return first_unmet(parse_constraints(text), labels) is None
 
 
@@ -291,8 +291,6 @@ def _counts(group: NodeGroup) -> str:
 
 def features(node: PartialNodeDocument) -> str:
     """Return a node's operator-assigned labels as Slurm features."""
-    from scheduler.placement.requirements import operator_labels  # imported lazily: it dominates sinfo's run time
-
     labels = sorted(operator_labels(node.get("labels", {})).items())
     return ",".join(f"{name}={value}" if value else name for name, value in labels)
 

@@ -13,6 +13,7 @@ from fofoca_cli.slurm.associations import ROOT, AccountTree
 from fofoca_cli.slurm.limit_words import WORDS, Fields, format_word
 from fofoca_cli.slurm.site_import.association_import import close_qos, convert_fields, requires_reservation
 from node.base.errors import InvalidValue
+lazy from node.api.schema.setting_fields import setting
 
 Settings = dict[tuple[str, str], Fields]
 _LINE = re.compile(r"(cluster|parent|account|user|qos)\s*-\s*(.*)", re.IGNORECASE)
@@ -226,8 +227,6 @@ def format_dump(cluster: str, tree: AccountTree) -> Iterator[str]:
 
 def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
     """Yield each setting with the fields that loading its dump into an empty cluster would not restore."""
-    from node.api.schema.setting_fields import setting
-
     loaded, _ = read_dump("\n".join(format_dump("cluster", tree)), AccountTree([]))
     with_members = {account for account, user in tree.pairs if user}
     for (kind, name), fields in tree.settings.items():

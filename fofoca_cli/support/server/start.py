@@ -9,6 +9,7 @@ import sys
 
 from fofoca_cli.support.server.context import oldest_equal_ancestor
 from node.host.pidfds import open_pidfd
+lazy from node.host.agent_limits import read_agent_limits
 
 SOCKET_PREFIX = "\0fofoca-commands-"
 MEMORY_BYTES_MIN = 1 << 30
@@ -82,8 +83,6 @@ def _has_spare_memory() -> bool:
         return False  # Each of a job's many tasks could start a server.
     if is_in_job and job_mb:
         return job_mb << 20 >= MEMORY_BYTES_MIN
-    from node.host.agent_limits import read_agent_limits  # imported lazily: it needs memory itself
-
     limit_bytes = read_agent_limits().memory_bytes
     if limit_bytes is None:
         return not is_in_job

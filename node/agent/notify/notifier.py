@@ -11,7 +11,7 @@ from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
 from contextlib import asynccontextmanager, suppress
 from ipaddress import ip_network
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import urlsplit
 
 import msgspec
@@ -23,7 +23,6 @@ from node.agent.notify.errors import DeliveryError
 from node.agent.notify.web import Webhooks
 from node.base import logs
 from node.base.errors import InvalidValue
-from node.base.lazy_module import lazy_module
 from node.config.notify import NotifySection
 from node.host.durable_file import write_durably
 from node.host.set_aside import is_set_aside, set_aside_if_damaged
@@ -35,11 +34,8 @@ from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.spec.notify import Notify, Occasion
 from scheduler.queries.job_list import JobFilter, ShownTasks
 from scheduler.queries.views import JobSummary
-
-if TYPE_CHECKING:
-    from node.agent.notify import mail
-else:
-    mail = lazy_module("node.agent.notify.mail")
+lazy from node.agent.notify import mail
+lazy from node.api.schema import render
 
 RETRY_DELAYS_S = (5.0, 60.0, 600.0)
 """The shortest delays between delivery attempts. There is one more attempt than there are delays."""
@@ -226,8 +222,6 @@ class Notifier:
                     "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=occasion.value
                 )
                 return
-            from node.api.schema import render  # slow import that only a few jobs need
-
             job = msgspec.to_builtins(render.summary(jobs[0]))
             notifications = list(self._build_notifications(occasion, job, subscription, notice.attempt))
             self._waiting[owner] += len(notifications)

@@ -9,25 +9,17 @@ import ssl
 from collections.abc import Collection
 from dataclasses import dataclass
 from functools import cache
-from typing import TYPE_CHECKING
 
 import trio
+lazy import httpx
 
 from fofoca.transport.trust import client_tls_context
 from node.agent.notify.addresses import AddressPolicy, parse_address
 from node.agent.notify.errors import DeliveryError
 from node.base.errors import first_message
 from node.base.http import outbound
-from node.base.lazy_module import lazy_module
 from node.host.addresses import Address
-
-if TYPE_CHECKING:
-    import httpx
-
-    from node.base.http import tunnel
-else:
-    httpx = lazy_module("httpx")
-    tunnel = lazy_module("node.base.http.tunnel")
+lazy from node.base.http import tunnel
 
 ADDRESS_TIMEOUT_S_MIN = 2.0
 """The shortest time to connect. It always applies in the cluster, where a later connection could reach a new owner."""

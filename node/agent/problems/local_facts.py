@@ -6,6 +6,7 @@ from itertools import islice
 from pathlib import Path
 
 import trio
+lazy from cryptography import x509
 
 from cluster.certificates import Validity
 from cluster.problems.facts import LocalFacts
@@ -92,8 +93,6 @@ class LocalFactsPublisher:
 
 def read_validity(path: Path) -> Validity | None:
     """Return when the first certificate in a PEM file is valid, or None if it cannot be read. This call blocks."""
-    from cryptography import x509  # slow to import
-
     try:
         leaf = x509.load_pem_x509_certificates(path.read_bytes())[0]
     except OSError, ValueError:

@@ -3,7 +3,6 @@
 import ipaddress
 import re
 from functools import partial
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -22,9 +21,6 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.notice import NoticeKind
 from scheduler.model.power import PowerRequest, requested
 from scheduler.model.risk import Risk, RiskCode
-
-if TYPE_CHECKING:
-    from node.peers.key_rotation import KeyRotation
 
 NEW = "new"
 KEY_ID = re.compile(r"[0-9a-f]{4}", re.ASCII)

@@ -8,11 +8,14 @@ import time
 from collections import Counter
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import trio
 from starlette.requests import Request
 from starlette.responses import JSONResponse, Response
+lazy from prometheus_client import ProcessCollector
+lazy from prometheus_client.exposition import choose_encoder
+lazy from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+lazy from prometheus_client.registry import CollectorRegistry
 
 from cluster.host_status import REACHABLE_STATES, SLEEP_STATES, STATES
 from cluster.problems.model import Kind
@@ -27,9 +30,6 @@ from node.features.problems.problem_list import ProblemList, state_for_clients
 from node.host.inventory import Pressure, read_pressure
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.store.store import Store
-
-if TYPE_CHECKING:
-    from prometheus_client.metrics_core import Metric
 
 SERVICE_STATES = ("healthy", "updating", "degraded", "down", "unproven")
 
@@ -113,8 +113,6 @@ class NodeCollector:
         )
 
     def _problem_counts(self) -> Metric:
-        from prometheus_client.metrics_core import GaugeMetricFamily
-
         counts = Counter(problem.kind for problem in self._problems.current())
         help_text = "Number of problems by kind, as seen by this node. `fofoca cluster` lists them."
         family = GaugeMetricFamily("fofoca_problems", help_text, labels=["kind", "severity"])
@@ -241,8 +239,6 @@ def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
 
 
 def _labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, float]) -> Metric:
-    from prometheus_client.metrics_core import GaugeMetricFamily
-
     family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=[label])
     for label_value, value in values.items():
         family.add_metric([label_value], value)
@@ -250,22 +246,16 @@ def _labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, 
 
 
 def _gauge(name: str, help_text: str, value: float, labels: Mapping[str, str] | None = None) -> Metric:
-    from prometheus_client.metrics_core import GaugeMetricFamily
-
     family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=list(labels or ()))
     family.add_metric(list((labels or {}).values()), value)
     return family
 
 
 def _counter(name: str, help_text: str, value: float) -> Metric:
-    from prometheus_client.metrics_core import CounterMetricFamily
-
     return CounterMetricFamily(f"fofoca_{name}", help_text, value=value)
 
 
 def _histogram(name: str, help_text: str, values: Histogram) -> Metric:
-    from prometheus_client.metrics_core import HistogramMetricFamily
-
     return HistogramMetricFamily(f"fofoca_{name}", help_text, buckets=values.buckets(), sum_value=values.sum)
 
 
@@ -278,10 +268,6 @@ class Monitoring:
 
     async def metrics(self, request: Request) -> Response:
         """Serve GET /metrics in the format that the scraper requests."""
-        from prometheus_client import ProcessCollector
-        from prometheus_client.exposition import choose_encoder
-        from prometheus_client.registry import CollectorRegistry
-
         registry = CollectorRegistry()
         registry.register(self._collector)
         ProcessCollector(registry=registry)  # It registers itself.

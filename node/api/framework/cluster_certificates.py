@@ -10,6 +10,8 @@ import trio
 from cluster import KeyRing
 from node.api.framework import tls
 from node.security.tokens import Tokens
+lazy from fofoca.functions.worker.peers import piped
+lazy from node.security.api_certificates import agent_certificate, authority_certificate
 
 RENEWAL_S = 30 * 86_400
 CONTEXTS_MAX = 16
@@ -46,9 +48,6 @@ class ClusterCertificates:
 
 
 def _issue(cluster_key: bytes, names: Sequence[str]) -> ssl.SSLContext:
-    from fofoca.functions.worker.peers import piped
-    from node.security.api_certificates import agent_certificate  # slow to import
-
     identity = agent_certificate(cluster_key, names, time.time()).decode()
     context = tls.new_context()
     with piped(identity) as certificate, piped(identity) as key:
@@ -58,6 +57,4 @@ def _issue(cluster_key: bytes, names: Sequence[str]) -> ssl.SSLContext:
 
 @lru_cache(maxsize=1)
 def _authorities(cluster_keys: tuple[bytes, ...]) -> bytes:
-    from node.security.api_certificates import authority_certificate  # slow to import
-
     return b"".join(map(authority_certificate, cluster_keys))

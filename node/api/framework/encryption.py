@@ -5,7 +5,9 @@ This runs in front of the application, so it also applies while an agent waits f
 
 import ssl
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+
+lazy from starlette.responses import RedirectResponse, Response
+lazy from starlette.types import Scope
 
 from fofoca.transport import authority
 from node.api.framework.cluster_certificates import ClusterCertificates
@@ -14,10 +16,7 @@ from node.base.errors import NotFound, TlsNeeded
 from node.peers.connections import RPC_PATH
 from node.peers.joining.invitation import PATH as JOIN_PATH
 from scheduler.model.cluster_version import ActiveVersion
-
-if TYPE_CHECKING:
-    from starlette.responses import Response
-    from starlette.types import Scope
+lazy from node.api.framework import problems
 
 PLAIN_PATHS = frozenset({"/metrics", "/health/live", "/health/ready", "/v1/openapi.json", RPC_PATH, JOIN_PATH})
 """The paths that other machines can use without TLS. They need no credentials, or have their own encryption."""
@@ -68,8 +67,6 @@ class Encryption:
 
     async def authority_response(self, scope: Scope) -> Response:
         """Return the authority's certificates with their proofs. See fofoca/transport/authority.py."""
-        from starlette.responses import Response
-
         if isinstance(self.certificates, ssl.SSLContext):
             reason = "This node does not use the cluster's authority. Use the CA certificate of its api.tls_cert."
             return _problem(NotFound(reason))
@@ -82,8 +79,6 @@ class Encryption:
 
 def _refusal(scope: Scope, reason: str) -> Response:
     """Redirect a browser to HTTPS before it shows the console's login form, and refuse all other requests."""
-    from starlette.responses import RedirectResponse
-
     host = _header(scope, "host")
     is_proxied = _header(scope, "x-forwarded-proto") == "https"  # The redirect would lead to the same proxy again.
     if scope["path"] in CONSOLE_PAGES and host and not is_proxied:
@@ -92,8 +87,6 @@ def _refusal(scope: Scope, reason: str) -> Response:
 
 
 def _problem(error: Exception) -> Response:
-    from node.api.framework import problems  # imports Starlette, which an agent's start does not need
-
     return problems.from_error(error)
 
 

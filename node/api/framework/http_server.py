@@ -7,10 +7,11 @@ strict, and the connection is closed after any request that it rejects.
 import time
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, suppress
-from typing import TYPE_CHECKING
 from urllib.parse import unquote
+lazy from email.utils import formatdate
 
 import trio
+lazy from starlette.types import ASGIApp, Message, Scope
 
 from node.base import logs
 from node.base.errors import InvalidValue, NodeError
@@ -19,9 +20,6 @@ from node.base.http.streams import BufferedStream
 from node.features.gateway.proxy.errors import Refused, refused_head
 from node.features.gateway.proxy.framing import Body, body_of
 from node.features.gateway.proxy.head import Request, read_request
-
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Message, Scope
 
 BODY_READ_BYTES = 256 * 1024
 HEAD_BYTES_MAX = 32 * 1024
@@ -103,8 +101,6 @@ class HttpServer:
         now = int(time.time())
         cached_unix_s, date = self._date
         if cached_unix_s != now:
-            from email.utils import formatdate  # slow import that nodes without API requests never need
-
             date = formatdate(now, usegmt=True).encode("ascii")
             self._date = now, date
         return date

@@ -20,6 +20,7 @@ from node.base.http.streams import BufferedStream
 from node.peers.connections import RPC_PATH, TICKET_HEADER
 from node.peers.minimal_http import Head, take_body, take_head
 from node.peers.rpc import Peers
+lazy from node.api.framework import problems
 
 MEDIA_TYPE = "application/octet-stream"
 FIRST_LINE = f"POST {RPC_PATH} HTTP/1.1"
@@ -92,8 +93,6 @@ async def _serve_next(services: CallServices, head: Head, stream: BufferedStream
 
 
 def _error_response(error: Exception) -> _Response:
-    from node.api.framework import problems  # imports Starlette, which only errors need
-
     response = problems.from_error(error)
     return _Response(response.status_code, str(response.media_type), bytes(response.body))
 

@@ -12,10 +12,10 @@ from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
+lazy from starlette.types import ASGIApp, Scope
 
 from fofoca.transport import authority
 from fofoca.transport.agents import is_local
@@ -30,9 +30,6 @@ from node.base.http.streams import BufferedStream
 from node.host.accounts import Accounts, with_primary_group
 from node.host.confinement import confinement_of
 from node.host.durable_file import closing_fd
-
-if TYPE_CHECKING:
-    from starlette.types import ASGIApp, Scope
 
 LOCAL_CONNECTIONS_MAX = 2560
 """srun needs up to two connections for each node of its job."""

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 from weakref import WeakValueDictionary
 
 import trio
@@ -15,26 +14,24 @@ import trio
 from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
 from node.base.errors import Busy
+from node.driver.host_views import Homes, Hosts
 from node.history.facets import ArchiveFacets
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.job import JobSpec
-from scheduler.model.settings import Policy
-from scheduler.settings.user_bounds import effective_policy
-
-if TYPE_CHECKING:
-    from node.driver.home_service import HomeService
-    from node.driver.recorded_homes import RecordedHomes
-    from node.driver.service_control import ServiceControl
-    from node.features.ingress.directory import IngressDirectory
-    from node.files.exchange import FileExchange
-    from node.operations.runner import Operations
-    from node.peers.rpc import Peers
-    from node.volumes.host_config import HostConfig
-    from node.volumes.user_volumes import UserVolumes
-    from scheduler.settings.submit_rule import Submission
-from node.driver.host_views import Homes, Hosts
 from scheduler.model.job_warning import WarningText
+from scheduler.model.settings import Policy
 from scheduler.model.spec.user import HostUser
+from scheduler.settings.user_bounds import effective_policy
+lazy from node.driver.home_service import HomeService
+lazy from node.driver.recorded_homes import RecordedHomes
+lazy from node.driver.service_control import ServiceControl
+lazy from node.features.ingress.directory import IngressDirectory
+lazy from node.files.exchange import FileExchange
+lazy from node.operations.runner import Operations
+lazy from node.peers.rpc import Peers
+lazy from node.volumes.host_config import HostConfig
+lazy from node.volumes.user_volumes import UserVolumes
+lazy from scheduler.settings.submit_rule import Submission
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,8 +99,8 @@ class AdmissionRules:
     """Raises InvalidValue if the job's recipient is not allowed. The flag is true for operators and host users."""
     notify_warning: Callable[[JobSpec], WarningText | None]
     """Returns a warning if this node cannot send the job's notifications."""
-    ingress: IngressDirectory
-    submit_rule: Callable[[Submission], Awaitable[Submission | str]] | None = None
+    ingress: "IngressDirectory"
+    submit_rule: "Callable[[Submission], Awaitable[Submission | str]] | None" = None
     """Returns the request as the operator's rule has changed it, or the rule's refusal."""
 
 
@@ -119,18 +116,18 @@ class Services:
     bounds: RequestLimits
     authenticator: Authenticator
     admission: AdmissionRules
-    peers: Peers
+    peers: "Peers"
     hosts: Hosts
     homes: Homes
-    recorded: RecordedHomes | None
+    recorded: "RecordedHomes | None"
     """None while a request is served from another home's ledger."""
     events: ClusterEvents
-    jobs: HomeService
-    services: ServiceControl
-    operations: Operations
-    files: FileExchange
-    volumes: UserVolumes
-    host_config: HostConfig
+    jobs: "HomeService"
+    services: "ServiceControl"
+    operations: "Operations"
+    files: "FileExchange"
+    volumes: "UserVolumes"
+    host_config: "HostConfig"
     merge_locks: WeakValueDictionary[str, trio.Lock] = field(default_factory=WeakValueDictionary)
     """By object, the locks of the requests that change some fields and keep the others."""
     long_polls: LongPolls = field(default_factory=LongPolls)

@@ -1,7 +1,7 @@
 """Endpoints to schedule, list and restore the backups of user volumes. A backup on request is a volume transfer."""
 
 import re
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -17,9 +17,7 @@ from node.base.errors import Conflict, InvalidValue
 from node.features.backup.volumes.runner import VolumeBackups
 from node.operations.restores import VOLUMES_MAX, RestoreBody, plan_restore
 from scheduler.model.formatting import abbreviate_list
-
-if TYPE_CHECKING:
-    from node.features.backup.volumes.catalogue import BackupCatalogue
+lazy from node.features.backup.volumes.catalogue import BackupCatalogue
 
 _S3_URL = re.compile(r"https?://[A-Za-z0-9.:\[\]-]{1,255}(/[A-Za-z0-9_][A-Za-z0-9._-]{0,62}){1,8}")
 _S3_KEY = re.compile(r"[!-~]{1,256}")

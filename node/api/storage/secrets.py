@@ -1,16 +1,11 @@
 """Endpoints for users' stored secrets. Any node serves them, and no response contains a secret's content."""
 
-from typing import TYPE_CHECKING
-
 import msgspec
 
 from node.api.framework.parameters import OF_USER, OWNER, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
-from node.store.stored_secrets import StoredSecrets
-
-if TYPE_CHECKING:
-    from node.store.stored_secrets import StoredSecret
+from node.store.stored_secrets import StoredSecret, StoredSecrets
 
 
 class SecretRequest(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -1,7 +1,7 @@
 """Endpoints to export, import, move and copy user volumes. Any node forwards them to the volume's node."""
 
 import re
-from typing import TYPE_CHECKING, Any, Literal
+from typing import Any, Literal
 
 import msgspec
 from starlette.responses import Response
@@ -18,11 +18,7 @@ from node.volumes.transfers import VolumeTransfers
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
-
-if TYPE_CHECKING:
-    from node.features.backup.volumes.runner import VolumeBackups
-    from node.volumes.transfers import VolumeTransfers
-    from scheduler.model.task import Allocation
+lazy from scheduler.model.task import Allocation
 
 NEW_NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,199}")
 OFFSET = Parameter("offset", "integer", "the position in the archive, in bytes", 1 << 62)

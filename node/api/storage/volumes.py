@@ -1,6 +1,6 @@
 """Endpoints to list and delete user volumes. Any node serves requests for all volumes."""
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 
@@ -16,9 +16,7 @@ from node.features.backup.volumes.runner import VolumeBackups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.queries.dependencies import SERVICE_KINDS, DataKind
-
-if TYPE_CHECKING:
-    from node.volumes.registry import UserVolume
+lazy from node.volumes.registry import UserVolume
 
 PATH = "/v1/volumes"
 

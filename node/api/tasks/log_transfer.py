@@ -4,7 +4,7 @@ Each piece of output has a bounded size. Lost output is reported per stream, wit
 because the combined offset for `both` streams can exceed 64 bits. Its low 48 bits are the stdout offset.
 """
 
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
 
 import msgspec
 import trio
@@ -15,13 +15,9 @@ from node.api.framework.services import Services
 from node.base.errors import Conflict
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
-from node.containers.runtime.protocol import STREAMS, Stream
+from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
 from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId
-
-if TYPE_CHECKING:
-    from node.containers.allocations.task_logs.log_reading import LogReader
-    from node.containers.runtime.protocol import LogChunk
 
 PIECE_BYTES_MAX = 4 << 20
 POLL_S = 0.1

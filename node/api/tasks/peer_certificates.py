@@ -6,6 +6,9 @@ The Python client has no cryptographic package, and the standard library cannot 
 from datetime import UTC, datetime
 
 import msgspec
+lazy from cryptography import x509
+lazy from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+lazy from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
@@ -19,10 +22,6 @@ class PeerCertificateDocument(msgspec.Struct, frozen=True):
 
 def new_certificate() -> str:
     """Return a self-signed certificate and its new key. It never expires, because the nodes' clocks may differ."""
-    from cryptography import x509  # slow to import
-    from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
-    from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
-
     key = Ed25519PrivateKey.generate()
     name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, "fofoca-worker")])
     builder = x509.CertificateBuilder(

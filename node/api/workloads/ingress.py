@@ -3,7 +3,7 @@
 import re
 import ssl
 from ipaddress import ip_address, ip_network
-from typing import TYPE_CHECKING, Annotated
+from typing import Annotated
 
 import msgspec
 
@@ -27,9 +27,6 @@ from node.security.tokens import check_user_name
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.spec.ingress import HOST_NAME
-
-if TYPE_CHECKING:
-    from node.features.ingress.directory import IngressDirectory
 
 Pem = Annotated[str, msgspec.Meta(max_length=64 << 10)]
 Names = Annotated[tuple[str, ...], msgspec.Meta(max_length=100)]

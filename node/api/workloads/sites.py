@@ -7,7 +7,6 @@ role `gateway` can create, view and wake the sites of every user, as reverse pro
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import TYPE_CHECKING
 
 import msgspec
 from starlette.responses import Response
@@ -29,9 +28,6 @@ from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteStatistics, SiteView
 from scheduler.model.spec_size import SERVICE_BYTES_MAX, check_total_size
 from scheduler.sites.hosts import REVERSE_PROXY, with_declared_hosts
-
-if TYPE_CHECKING:
-    from node.features.gateway.sites.directory import SiteDirectory
 
 KEY_LENGTH_MAX = 64
 ASLEEP = Parameter("asleep", YES, "do not start the site until its first request")

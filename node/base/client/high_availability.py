@@ -5,13 +5,10 @@ In a highly available cluster, jobs survive the loss of their home node.
 
 import time
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from fofoca.documents import ClusterDocument
 from node.base.errors import ClientError
-
-if TYPE_CHECKING:
-    from fofoca.transport.agents import Agents
+lazy from fofoca.transport.agents import Agents
 
 MIGRATION_TIMEOUT_S = 120.0
 POLL_INTERVAL_S = 0.5

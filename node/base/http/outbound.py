@@ -10,15 +10,11 @@ import time
 from collections.abc import Mapping
 from contextlib import suppress
 from datetime import UTC
-from typing import TYPE_CHECKING
+lazy from email.utils import parsedate_to_datetime
+
+lazy import httpx
 
 from node.base.errors import NodeError
-from node.base.lazy_module import lazy_module
-
-if TYPE_CHECKING:
-    import httpx
-else:
-    httpx = lazy_module("httpx")
 
 CONNECT_TIMEOUT_S = 10.0
 """The time to connect to any of a host's addresses."""
@@ -70,8 +66,6 @@ def retry_after_s(value: str, date: str = "") -> float | None:
 def _unix_s(date: str) -> float | None:
     """Parse an HTTP date, or return None. All three formats are in UTC, although one omits the time zone."""
     try:
-        from email.utils import parsedate_to_datetime  # slow to import and rarely needed
-
         timestamp = parsedate_to_datetime(date)
         return timestamp.replace(tzinfo=timestamp.tzinfo or UTC).timestamp()
     except ValueError, OverflowError:

@@ -4,12 +4,10 @@ Each component takes the next nodes from the job's node list.
 """
 
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from node.base.notation.host_lists import hosts_in_order
-
-if TYPE_CHECKING:
-    from scheduler.model.spec.script_component import ScriptComponent
+lazy from scheduler.model.spec.script_component import ScriptComponent
 
 VARIABLE = "FOFOCA_COMPONENTS"
 GPUS_VARIABLE = "FOFOCA_COMPONENT_GPUS"

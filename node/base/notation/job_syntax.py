@@ -6,6 +6,8 @@ from fofoca import job_syntax
 from node.base.errors import InvalidValue
 from node.base.notation.client_parsers import adapted
 from node.base.notation.signal_names import signal_name
+lazy from node.base.notation.task_ranges import parse_job
+lazy from scheduler.model.spec.life import SIGNALS
 
 SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
 """The environment variable that holds the job's submit command line, exactly as it was typed."""
@@ -18,8 +20,6 @@ with_gpus = adapted(job_syntax.with_gpus)
 
 def parse_dependencies(text: str, unit: str = "s") -> dict[str, Any]:
     """Parse dependencies, which may also refer to element numbers. Raises InvalidValue if the text is malformed."""
-    from node.base.notation.task_ranges import parse_job  # rarely needed and slow to import
-
     return adapted(job_syntax.parse_dependencies)(text, unit, parse_job)
 
 
@@ -32,7 +32,5 @@ def parse_signal(text: str, option: str = "signal") -> str:
     """Return the name that job specifications use for a signal. Raises InvalidValue if it is not supported."""
     name = signal_name(text)
     if not name:
-        from scheduler.model.spec.life import SIGNALS
-
         raise InvalidValue(option, text, f"Use one of these signals: {', '.join(SIGNALS)}.")
     return name

@@ -1,6 +1,7 @@
 """Parse signals as users and images specify them, such as `SIGQUIT`, `quit` or `3`."""
 
 from fofoca.job_syntax import normalize_signal
+lazy from scheduler.model.spec.life import SIGNALS
 
 
 def is_systemd_halt_signal(text: str) -> bool:
@@ -10,7 +11,5 @@ def is_systemd_halt_signal(text: str) -> bool:
 
 def signal_name(text: str) -> str:
     """Return the name that job specifications use for a signal, or "" if jobs cannot use the signal."""
-    from scheduler.model.spec.life import SIGNALS  # slow to import
-
     name = normalize_signal(text)
     return name if name in SIGNALS else ""

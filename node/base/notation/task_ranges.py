@@ -7,14 +7,11 @@ valid.
 """
 
 import re
-from typing import TYPE_CHECKING
 
 from node.base.errors import InvalidValue
 from scheduler.model.job_id import element_id
 from scheduler.model.ranges import Ranges, union_ranges
-
-if TYPE_CHECKING:
-    from scheduler.model.job import ArrayRange
+lazy from scheduler.model.job import ArrayRange
 
 ORIGINAL_JOB = "FOFOCA_ORIGINAL_JOB_ID"
 """The variable of a rerun that has the ID of the job which its Slurm variables describe."""

@@ -5,6 +5,8 @@ import re
 import sys
 from pathlib import Path
 
+lazy import tzlocal
+
 ZONEINFO_FILE = re.compile(r"/zoneinfo(?:\.default)?/(.+)")  # macOS has the suffix.
 
 
@@ -14,8 +16,6 @@ def local_timezone() -> str:
     if name and Path("/usr/share/zoneinfo", name).is_file():
         return name
     if sys.platform == "win32":
-        import tzlocal
-
         return str(tzlocal.get_localzone_name() or "UTC")
     match = ZONEINFO_FILE.search(os.path.realpath("/etc/localtime"))
     return match[1] if match else "UTC"

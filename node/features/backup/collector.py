@@ -30,6 +30,8 @@ from node.peers.rpc import Peers
 from node.store.maintenance import backed_up_records, decodable
 from node.store.store import Store
 from scheduler.core.records import SITES
+lazy from node.ledger.etcd.snapshot import read_snapshot
+lazy from node.ledger.replacement import read_backup
 
 METHOD = Method("ledger.backup", TEXT, BYTES)
 """Returns the FIRST or the NEXT piece of a backup of the ledger, and empty bytes at its end."""
@@ -120,8 +122,6 @@ class BackupCollector:
     async def _read_etcd(self, homes: Collection[str]) -> dict[str, Content]:
         if self._locator.etcd is None:
             return {}
-        from node.ledger.etcd.snapshot import read_snapshot
-
         etcd = self._locator.client()
         try:
             with trio.fail_after(ETCD_TIMEOUT_S):
@@ -191,8 +191,6 @@ def _validated(rows: Content) -> Content | str:
 
 
 def _rows_of(ledger_file: bytes) -> Content:
-    from node.ledger.replacement import read_backup
-
     with TemporaryDirectory(prefix="ledger-") as directory:
         path = Path(directory) / "ledger.db"
         path.write_bytes(ledger_file)

@@ -9,6 +9,9 @@ from functools import lru_cache
 
 import msgspec
 import trio
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
 from cluster.certificates import Attempts, Validity
 from cluster.ingress import SITES, IngressSettings, NodeReport, Route, allowed_domains, is_within
@@ -257,10 +260,6 @@ def _claimed(host: str, owner: str, current: str | None) -> str:
 @lru_cache(maxsize=4096)
 def validity_of(certificate: Certificate) -> Validity | None:
     """Return when a certificate is valid, or None if it is malformed or does not match its key."""
-    from cryptography import x509  # slow to import
-    from cryptography.exceptions import UnsupportedAlgorithm
-    from cryptography.hazmat.primitives.serialization import load_pem_private_key
-
     try:
         leaf = x509.load_pem_x509_certificates(certificate.chain.encode())[0]
         key = load_pem_private_key(certificate.key.encode(), None)
@@ -271,8 +270,6 @@ def validity_of(certificate: Certificate) -> Validity | None:
 
 
 def _check_certificate(host: str, certificate: Certificate) -> None:
-    from cryptography import x509
-
     if validity_of(certificate) is None:
         raise InvalidValue("chain", "(not shown)", "Use a PEM certificate and its own PEM key without a passphrase.")
     leaf = x509.load_pem_x509_certificate(certificate.chain.encode())

@@ -9,19 +9,17 @@ import time
 from collections.abc import Mapping
 from datetime import datetime
 from math import inf
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
+lazy import httpx
+lazy from cryptography import x509
 
 from cluster.certificates import DAY_S, HOUR_S
 from cluster.ingress import IngressSettings
 from fofoca.transport.trust import client_tls_context
 from node.base import logs
 from node.features.ingress.caddy_config import Certificate
-
-if TYPE_CHECKING:
-    import httpx
 
 INTERVAL_S = 6 * HOUR_S
 """The time between two checks of a host name, unless the server requests another."""
@@ -66,8 +64,6 @@ class RenewalInfo:
             nursery.start_soon(self._check, settings, due)
 
     async def _check(self, settings: IngressSettings, certificates: Mapping[str, Certificate]) -> None:
-        import httpx  # slow to import
-
         failures = (httpx.HTTPError, httpx.InvalidURL, msgspec.DecodeError, OSError, ValueError)
         try:
             async with await trio.to_thread.run_sync(_open_client, settings.acme_root) as client:
@@ -96,15 +92,11 @@ class RenewalInfo:
 
 def _open_client(root: str) -> httpx.AsyncClient:
     """Return a client that trusts `root` or else the system's authorities, and uses the agent's proxy. This blocks."""
-    import httpx
-
     return httpx.AsyncClient(verify=client_tls_context(ca_text=root or None), timeout=TIMEOUT_S)
 
 
 def certificate_id(certificate: Certificate) -> str:
     """Return the identifier of RFC 9773, section 4.1. Raises ValueError if the certificate has none."""
-    from cryptography import x509
-
     leaf = x509.load_pem_x509_certificate(certificate.chain.encode())
     try:
         key_id = leaf.extensions.get_extension_for_class(x509.AuthorityKeyIdentifier).value.key_identifier

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import msgspec
+lazy import yaml
 
 from node.base import logs
 from node.host.devices.device_files import identifying, is_slice, whole_device
@@ -188,8 +189,6 @@ def _load_spec(path: Path) -> Any:
     text = decode_text(path.read_bytes())
     if path.suffix == ".json":
         return parse_json(text)
-    import yaml  # rarely needed
-
     try:
         return yaml.safe_load(text)
     except yaml.YAMLError as error:

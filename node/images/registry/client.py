@@ -10,16 +10,15 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Iterat
 from contextlib import aclosing, asynccontextmanager
 from functools import partial
 from math import inf
-from typing import TYPE_CHECKING
 
 import msgspec
 import trio
+lazy import httpx
 
 from fofoca.transport.trust import client_tls_context
 from node.base import lab_hints, logs
 from node.base.errors import first_message
 from node.base.http import outbound
-from node.base.lazy_module import lazy_module
 from node.base.plain_text import printable
 from node.images.errors import FetchInterrupted, RegistryBusy
 from node.images.reference import HUB, Origin, is_digest
@@ -27,11 +26,6 @@ from node.images.registry.allowed import AllowedRegistries, Registry
 from node.images.registry.challenge import Challenge, basic, best_challenge
 from node.images.registry.credential_helpers import Credentials, from_helper
 from node.images.registry.errors import RegistryRefused, RegistryUnavailable
-
-if TYPE_CHECKING:
-    import httpx
-else:
-    httpx = lazy_module("httpx")
 
 HUB_ADDRESS = "registry-1.docker.io"
 MANIFEST_TYPES = (

@@ -8,7 +8,7 @@ calls to a managed etcd use gRPC instead.
 import base64
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import msgspec
 import trio
@@ -17,9 +17,7 @@ from fofoca.transport.trust import client_tls_context
 from node.ledger.etcd.connection import EtcdConnectionPool, GrpcError
 from node.ledger.etcd.messages import CALLS
 from node.ledger.protocol import LedgerError
-
-if TYPE_CHECKING:
-    from node.ledger.etcd.grpc import GrpcConnections
+lazy from node.ledger.etcd.grpc import GrpcConnections
 
 REQUEST_TIMEOUT_S = 5.0
 BAD_REQUEST = 3  # gRPC's INVALID_ARGUMENT; all codes: grpc.io/docs/guides/status-codes
@@ -84,8 +82,6 @@ class EtcdClient:
         self._grpc: GrpcConnections | None = None
         """An external etcd may be reachable only through its gateway."""
         if access.cluster:
-            from node.ledger.etcd.grpc import GrpcConnections
-
             self._grpc = GrpcConnections(grpc_tls)
 
     @property

@@ -1,19 +1,13 @@
 """Connections to etcd members: httpx for the JSON gateway, and plain streams for the gRPC client."""
 
 import ssl
-from typing import TYPE_CHECKING
 from urllib.parse import urlsplit
 
 import trio
+lazy import httpx
 
 from fofoca.transport.trust import client_tls_context
 from node.base.errors import first_message
-from node.base.lazy_module import lazy_module
-
-if TYPE_CHECKING:
-    import httpx
-else:
-    httpx = lazy_module("httpx")
 
 PORTS = {"http": 80, "https": 443}
 KEEP_ALIVE_S = 60.0

@@ -21,6 +21,7 @@ from node.ledger.etcd.client import EtcdError
 from node.ledger.managed_etcd import etcd_program, member_calls, space
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
+lazy from node.ledger.managed_etcd.certificates import write_certificates
 
 DIRECTORY = "etcd"
 log = logs.get("protection")
@@ -61,8 +62,6 @@ class LocalMember:
 
         Blocks, and may raise OSError.
         """
-        from node.ledger.managed_etcd.certificates import write_certificates  # slow to import and rarely needed
-
         return write_certificates(self._directory, self._config.cluster_keys().keys, self._address)
 
     def repair(self) -> None:

@@ -12,15 +12,13 @@ from contextlib import suppress
 from functools import lru_cache
 from importlib import import_module
 from ipaddress import ip_address
-from typing import TYPE_CHECKING
 
 import msgspec
-
-if TYPE_CHECKING:
-    from dns.message import Message
-    from dns.name import Name
-    from dns.rdata import Rdata
-    from dns.rrset import RRset
+lazy from dns import exception, flags, opcode, rdata, rdataclass, rdatatype, renderer, reversename, rrset
+lazy from dns.message import BadEDNS, Message, from_wire
+lazy from dns.name import Name, from_text
+lazy from dns.rdata import Rdata
+lazy from dns.rrset import RRset
 
 A = 1
 AAAA = 28
@@ -55,7 +53,7 @@ class Question(msgspec.Struct, frozen=True):
     """In lower case, without the final dot."""
     kind: int
     """The record type."""
-    query: Message
+    query: "Message"
     error_code: int = NO_ERROR
     """The response code for a query that the resolver neither answers nor forwards."""
 
@@ -76,9 +74,6 @@ def load_library() -> None:
 
 def parse(message: bytes) -> Question | None:
     """Parse a query. Return None unless it is well-formed and has one question."""
-    from dns import exception, flags, rdataclass
-    from dns.message import BadEDNS, from_wire
-
     question_count = message[4:6]
     if question_count != b"\0\1":  # Checked first, because parsing thousands of questions would block the agent.
         return None
@@ -105,8 +100,6 @@ def parse(message: bytes) -> Question | None:
 
 def reverse_address(question: Question) -> str:
     """Return the address whose name a PTR query requests, or "" for any other query."""
-    from dns import exception, reversename
-
     if question.kind != PTR:
         return ""
     try:
@@ -116,9 +109,7 @@ def reverse_address(question: Question) -> str:
 
 
 def build_ptr_response(question: Question, host: str) -> bytes:
-    from dns import name, rdata, rdataclass, rdatatype, rrset
-
-    record = rdata.GenericRdata(rdataclass.IN, rdatatype.PTR, name.from_text(host).to_wire() or b"")
+    record = rdata.GenericRdata(rdataclass.IN, rdatatype.PTR, from_text(host).to_wire() or b"")
     answer = rrset.from_rdata(question.query.question[0].name, TTL_S, record)
     return _render(question, NO_ERROR, DATAGRAM_BYTES_MAX, [answer])
 
@@ -148,14 +139,13 @@ def build_srv_response(
     question: Question, targets: Sequence[SrvTarget], bytes_max: int = DATAGRAM_BYTES_MAX, ttl_s: int = TTL_S
 ) -> bytes:
     """Build an SRV response with targets of equal weight, and with as many of their addresses as fit."""
-    from dns import exception, name, rdataclass, rdatatype, rrset
     from dns.rdtypes.IN.SRV import SRV
 
     records = rrset.RRset(question.query.question[0].name, rdataclass.IN, rdatatype.SRV)
     additional: list[RRset] = []
     for target in targets:
         try:
-            host = name.Name([*target.name.encode().split(b"."), b""])
+            host = Name([*target.name.encode().split(b"."), b""])
         except exception.DNSException:  # The owner's user name is not a valid part of a DNS name.
             return _render(question, SERVER_FAILED, bytes_max)
         # The generic form prevents compression of the target, which RFC 2782 forbids and older Go programs reject.
@@ -166,8 +156,6 @@ def build_srv_response(
 
 
 def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRset]:
-    from dns import rrset
-
     ipv4_records = [_address_record(address) for address in addresses if ":" not in address]
     ipv6_records = [_address_record(address) for address in addresses if ":" in address]
     return [rrset.from_rdata_list(name, ttl_s, records) for records in (ipv4_records, ipv6_records) if records]
@@ -175,8 +163,6 @@ def _address_sets(name: Name, addresses: Sequence[str], ttl_s: int) -> list[RRse
 
 @lru_cache(CACHED_ADDRESSES)
 def _address_record(address: str) -> Rdata:
-    from dns import rdata, rdataclass, rdatatype
-
     # The generic form holds packed bytes. dnspython's A and AAAA classes parse the text again for every response.
     kind = rdatatype.AAAA if ":" in address else rdatatype.A
     return rdata.GenericRdata(rdataclass.IN, kind, ip_address(address).packed)
@@ -185,8 +171,6 @@ def _address_record(address: str) -> Rdata:
 def _render(
     question: Question, code: int, bytes_max: int, answers: Sequence[RRset] = (), additional: Sequence[RRset] = ()
 ) -> bytes:
-    from dns import exception, flags, opcode, renderer, rrset
-
     query = question.query
     requested = query.question[0]
     has_edns = query.edns >= 0

@@ -10,7 +10,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, chdir, contextmanager
 from functools import cache, partial
-from importlib import import_module
 from typing import Any, TextIO
 from unittest.mock import patch
 
@@ -23,9 +22,9 @@ from tests.end_to_end.command_line import CommandResult
 from tests.simulation.cluster import IMAGE, Cluster
 from tests.simulation.commands.guest_loop import GuestLoop
 from tests.simulation.commands.transport import BlockingSocket, socket_option
+from tests.simulation.edges.installation import import_fully
 from tests.simulation.edges.process import CURRENT
 
-COMMAND_PACKAGES = ("fofoca_cli", "fofoca_cli.slurm", "fofoca_cli.support")
 REAL_FOR_CLIENTS = {"select.poll": select.poll, "os.fsync": os.fsync, "tempfile.gettempdir": tempfile.gettempdir}
 
 
@@ -36,11 +35,10 @@ def import_commands() -> list[Any]:
     Call this before a simulation, because a module that is imported during one would keep its substitutes.
     """
     caches = []
-    for package in COMMAND_PACKAGES:
-        for module in pkgutil.walk_packages(import_module(package).__path__, f"{package}."):
-            if not module.name.endswith("__main__"):
-                cached = [value for value in vars(import_module(module.name)).values() if hasattr(value, "cache_clear")]
-                caches += [function for function in cached if function.__module__ == module.name]
+    names = [module.name for module in pkgutil.walk_packages(fofoca_cli.__path__, "fofoca_cli.")]
+    for name in ("fofoca_cli", *(name for name in names if not name.endswith("__main__"))):
+        cached = [value for value in vars(import_fully(name)).values() if hasattr(value, "cache_clear")]
+        caches += [function for function in cached if function.__module__ == name]
     return caches
 
 

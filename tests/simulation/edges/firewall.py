@@ -8,7 +8,6 @@ import re
 from collections import deque
 from collections.abc import Callable
 from ipaddress import ip_network
-from typing import TYPE_CHECKING
 
 import trio
 
@@ -20,9 +19,7 @@ from node.network.separation_rules import GROUPS_MAX
 from node.network.set_elements import ElementChange
 from tests.simulation.edges.clock import Waiter
 from tests.simulation.edges.process import current_host, current_process
-
-if TYPE_CHECKING:
-    from tests.simulation.host import Host
+lazy from tests.simulation.host import Host
 
 SETS = ("owner4", "peers4", "cleared4", "fenced4", "guarded4", "retired4", "delegated4", "misrouted4")
 SETS += ("accounts", "open4", "reachable4", "opened4", "peer_gateways4")

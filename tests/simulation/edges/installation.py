@@ -3,24 +3,32 @@
 import pkgutil
 import sys
 from collections.abc import Iterator, Mapping
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from functools import cache
 from importlib import import_module
 from types import FunctionType, ModuleType
 
 import node
 
-CLIENT_PACKAGES = ("fofoca_cli", "fofoca_cli.slurm", "fofoca_cli.lab", "fofoca_cli.support")
 LIBRARY_MODULES = ("random", "trio._path", "httpx", "email.utils")
 """The library modules that import a replaced object by name, or that the agent imports late."""
+
+
+def import_fully(name: str) -> ModuleType:
+    """Import a module and resolve its lazy imports, which would keep a substitute if they were first used with one."""
+    module = import_module(name)
+    for attribute in list(vars(module)):
+        with suppress(ImportError):  # a module of another operating system
+            getattr(module, attribute)
+    return module
 
 
 @cache
 def agent_modules() -> list[ModuleType]:
     """Import all of the agent. A module that was imported during a simulation would keep that one's substitutes."""
     names = [module.name for module in pkgutil.walk_packages(node.__path__, "node.")]
-    names = [name for name in names if not name.startswith(CLIENT_PACKAGES) and not name.endswith("__main__")]
-    return [import_module(name) for name in (*names, *LIBRARY_MODULES)]
+    names = [name for name in names if not name.endswith("__main__")]
+    return [*map(import_fully, names), *map(import_module, LIBRARY_MODULES)]
 
 
 @cache

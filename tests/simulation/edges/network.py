@@ -4,13 +4,10 @@ import hashlib
 import itertools
 import random
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from tests.simulation.edges.clock import Clock
-
-if TYPE_CHECKING:
-    from tests.simulation.edges.sockets import Socket
-    from tests.simulation.host import Host
+lazy from tests.simulation.edges.sockets import Socket
+lazy from tests.simulation.host import Host
 
 LATENCY_S = 0.0005
 FIRST_DESCRIPTOR = 1 << 24

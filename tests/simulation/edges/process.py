@@ -5,14 +5,13 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar, copy_context
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import outcome
 import trio
 from trio.lowlevel import spawn_system_task as spawn_in_trio
 
-if TYPE_CHECKING:
-    from tests.simulation.host import Host
+lazy from tests.simulation.host import Host
 
 CURRENT: ContextVar[Process | None] = ContextVar("process", default=None)
 """The process of the running task. It is None in the scenario's own tasks."""

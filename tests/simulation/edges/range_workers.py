@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -17,9 +17,7 @@ from node.containers.runtime.range_directory import JournalStep, RangeDirectory
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.workers import Directives, Template, Workers
 from node.network.interface import NetworkSpec
-
-if TYPE_CHECKING:
-    from tests.simulation.edges.runtime import SimulatedRuntime
+lazy from tests.simulation.edges.runtime import SimulatedRuntime
 
 
 class SimulatedWorkers(Workers, Template):

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from itertools import batched
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -29,9 +29,7 @@ from scheduler.model.task import AllocationId
 from tests.node.containers.runtime.fake_runtime import ALL_FEATURES, FakeHost, FakeRuntime, _Container
 from tests.simulation.edges.process import acting_as, current_host, current_process
 from tests.simulation.edges.range_workers import SimulatedWorkers
-
-if TYPE_CHECKING:
-    from tests.simulation.host import Host
+lazy from tests.simulation.host import Host
 
 START_S = 0.05
 UNHEALTHY = "unhealthy"

@@ -9,7 +9,7 @@ import socket
 import struct
 from collections import deque
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import trio
 
@@ -18,9 +18,7 @@ from tests.simulation.edges import tripwire
 from tests.simulation.edges.clock import Waiter
 from tests.simulation.edges.network import LATENCY_S, Network
 from tests.simulation.edges.process import acting_as, current_process
-
-if TYPE_CHECKING:
-    from tests.simulation.host import Host
+lazy from tests.simulation.host import Host
 
 Address = tuple[str, int]
 CLIENT_ADDRESS = "192.0.2.254"

@@ -20,6 +20,7 @@ from node.features.backup.volumes.overlay import RepositoryOverlay
 from node.features.backup.volumes.repositories import RemoteRepository
 from node.host import bundled_programs
 from node.volumes import staging
+lazy from node.features.backup.volumes.rest_bridge import RestBridge
 
 TOP = "volume"
 """The volume's name within a snapshot. restic stores no owner or mode for a snapshot's root directory."""
@@ -160,8 +161,6 @@ class Restic:
 
     async def _execute(self, arguments: Sequence[str], mounted: Path | None) -> tuple[int, bytes, str]:
         """Run a command, to which `mounted` is visible as `TOP`."""
-        from node.features.backup.volumes.rest_bridge import RestBridge  # Most agents never need its HTTP library.
-
         program = bundled_programs.find("restic")
         if program is None:
             raise Conflict("restic is not installed on the node. Install the package restic")

@@ -2,23 +2,19 @@
 
 from http import HTTPStatus
 from ipaddress import ip_address
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 from urllib.parse import parse_qsl
+lazy import html
+lazy from email.utils import formatdate
 
 import msgspec
 
-from node.base.lazy_module import lazy_module
 from node.config.addresses import join_address
 from node.features.gateway.proxy.errors import Refused
 from node.features.gateway.proxy.head import Request
 from node.features.gateway.proxy.headers import connection_line
 from node.features.gateway.proxy.site_request import host_of
 from scheduler.model.site import SiteView
-
-if TYPE_CHECKING:
-    import html
-else:
-    html = lazy_module("html")
 
 TYPE_PREFIX = "urn:fofoca:problem:"
 CERTIFICATE_PATH = "/certificate"
@@ -59,9 +55,6 @@ class GatewayResponse(NamedTuple):
     body: bytes
 
     def encode(self, request: Request | None, keep: bool) -> bytes:
-        # Imported late because it loads half of `email`, and few nodes run a gateway.
-        from email.utils import formatdate
-
         head = [
             f"HTTP/1.1 {self.status} {HTTPStatus(self.status).phrase}",
             f"Date: {formatdate(usegmt=True)}",
