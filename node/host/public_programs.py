@@ -22,7 +22,10 @@ from node.base.errors import NodeError
 from node.host.slurm_commands import SLURM_COMMANDS
 
 PACKAGES = ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim")
-DEPENDENCIES = ("click", "cryptography", "msgpack", "msgspec", "psutil", "pyyaml", "rich", "sortedcontainers")
+DEPENDENCIES = (
+    *("chardet", "click", "cryptography", "msgpack", "msgspec"),
+    *("psutil", "pyyaml", "rich", "sortedcontainers", "tomli-w"),
+)
 """The distributions that the user-facing programs need. The agent needs more."""
 DISK_RESERVE_BYTES = 1 << 30
 """The disk space that must remain free for jobs. The modules are not copied if less would remain."""
