@@ -145,7 +145,7 @@ PARTS = {
         "end_to_end/",
         "end_to_end/test_lxc_systemd.py",
         "fofoca_cli/support/test_command_server.py",
-        "node/features/gateway/test_caddy.py",
+        "node/gateway/test_caddy.py",
     ),
     "browsers": ("end_to_end/test_console_", "end_to_end/test_report_in_browser.py"),
     "windows": ("end_to_end/test_other_systems.py",),
@@ -156,7 +156,7 @@ PARTS = {
         "end_to_end/test_package_upgrade.py",
         "end_to_end/test_pip_install.py",
         "end_to_end/test_three_machines.py",
-        "node/features/gateway/test_caddy_builds.py",
+        "node/gateway/test_caddy_builds.py",
     ),
     "older-releases": ("upgrade/",),
     "models": (

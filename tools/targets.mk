@@ -23,7 +23,7 @@ HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-nfs-homes test-
 RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
 PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/fofoca_cli/test_copying_in.py
-PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers features files host images network security volumes)
+PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers features files gateway host images network security volumes)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade

@@ -43,7 +43,7 @@ from fofoca_cli.lab import state
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.supervisor import build
-from node.features.gateway.proxy.catalogue import DEMO
+from node.gateway.proxy.catalogue import DEMO
 from node.host.cgroups import remove_tree
 from node.network.bridges import ensure_bridge, remove_interface
 from node.network.interface import NetworkSpec

@@ -23,8 +23,8 @@ import trio
 from cluster import KeyRing
 from node.api.framework.auth import Authenticator
 from node.config.gateway import GatewaySection
-from node.features.gateway.proxy.catalogue import Catalogue
-from node.features.gateway.proxy.server import serve
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.proxy.server import serve
 from scheduler.model.site import Site, SitePhase, SiteView
 
 HOST = "bench.example"

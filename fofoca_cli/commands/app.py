@@ -13,8 +13,8 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.toml_files import read_stream
 from node.base.plain_text import printable
 from scheduler.text_encoding import BadText
-lazy from node.features.gateway.proxy.catalogue import read_catalogue
-lazy from node.features.gateway.proxy.site_builder import find_faults
+lazy from node.gateway.proxy.catalogue import read_catalogue
+lazy from node.gateway.proxy.site_builder import find_faults
 
 APPLICATIONS = output.Table[ApplicationDocument](
     APPLICATION=lambda application: application["name"],

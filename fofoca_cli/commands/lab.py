@@ -26,7 +26,7 @@ lazy from fofoca_cli.lab.configuration import NodeShape
 lazy from fofoca_cli.lab.errors import LabFailure
 lazy from fofoca_cli.lab.hosts import LabPlan, has_etcd
 lazy from fofoca_cli.lab.state import Lab, LabNode
-lazy from node.features.gateway.proxy.catalogue import read_catalogue
+lazy from node.gateway.proxy.catalogue import read_catalogue
 lazy from node.host.public_programs import PROGRAMS_DIRECTORY, is_public
 
 NODES_MAX = 200

@@ -16,7 +16,7 @@ from node.driver.host_list import HostList
 from node.driver.interventions import InterventionFile
 from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
-from node.features.gateway.sites.local_sites import LocalSites
+from node.gateway.sites.local_sites import LocalSites
 from node.peers.events.log import EventLog
 from scheduler.model.actions import (
     Action,

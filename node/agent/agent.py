@@ -31,8 +31,6 @@ from node.agent.earlier_formats import delete_earlier_files
 from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
-from node.agent.features import access, hosts, images, jobs, monitoring, power, problems, snapshots, volumes, workloads
-from node.agent.features.wiring import Wiring
 from node.agent.garbage_collection import collect_garbage_periodically, tune_garbage_collector
 from node.agent.home_identity import HomeIdentity, NodeNumber, check_name, previous_name_in_use
 from node.agent.host_id import (
@@ -44,6 +42,19 @@ from node.agent.host_id import (
 from node.agent.network import join_cluster
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.ssh_logins import SshLogins
+from node.agent.subsystems import (
+    access,
+    hosts,
+    images,
+    jobs,
+    monitoring,
+    power,
+    problems,
+    snapshots,
+    volumes,
+    workloads,
+)
+from node.agent.subsystems.wiring import Wiring
 from node.agent.systemd import ServiceManager
 from node.agent.waiting_gossip import WaitingGossip
 from node.api.framework.auth import Authenticator

@@ -24,7 +24,6 @@ from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import import_earlier_files
 from node.agent.edges import Edges
-from node.agent.features.jobs import open_archive
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import agent_ports, open_configured, settings_of
 from node.agent.notify.cluster_access import ClusterAccess
@@ -34,6 +33,7 @@ from node.agent.placement_policy import configured_score_function, report_policy
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
 from node.agent.strictness import Strictness, read_note
+from node.agent.subsystems.jobs import open_archive
 from node.api.framework.tls import server_context
 from node.base import logs
 from node.base.errors import Busy, NodeError

@@ -7,9 +7,9 @@ from pathlib import Path
 from node.base.operator_programs import run_operator_program
 from node.containers.runtime.factory import RuntimeKind, open_runtime
 from node.containers.runtime.runtime import Runtime
+from node.driver.start_forecasts import ComputeForecast, compute_in_child
 from node.features.backup.volumes.restic import Restic
 from node.features.ingress.caddy_process import CaddyProcess
-from node.features.start_forecasts import ComputeForecast, compute_in_child
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 
 RunProgram = Callable[[Sequence[str], Mapping[str, str], float], Awaitable[str]]

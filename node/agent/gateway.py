@@ -8,13 +8,13 @@ import trio
 from node.base import logs
 from node.config.addresses import split_address
 from node.config.gateway import GatewaySection
-from node.features.gateway.proxy.catalogue import Catalogue
-from node.features.gateway.proxy.metrics import GatewayMetrics
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.proxy.metrics import GatewayMetrics
+from node.gateway.sites.directory import SiteDirectory
 from node.network.bridges import NetworkError
 from node.security.tokens import Principal
 from node.volumes.host_config import HostConfig
-lazy from node.features.gateway.proxy.server import open_listeners, serve_on
+lazy from node.gateway.proxy.server import open_listeners, serve_on
 
 RETRY_S = 5.0
 

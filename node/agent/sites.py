@@ -14,13 +14,13 @@ from node.containers.runtime.protocol import Usage
 from node.driver.driver import SchedulerDriver
 from node.driver.home_service import HomeService
 from node.driver.host_views import Homes
-from node.features.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
-from node.features.gateway.proxy.catalogue import POLL_INTERVAL_S, Catalogue, read_catalogue, reload_on_change
-from node.features.gateway.proxy.metrics import GatewayMetrics
-from node.features.gateway.sites.call_handlers import SiteCallHandlers
-from node.features.gateway.sites.directory import SiteDirectory
-from node.features.gateway.sites.local_sites import LocalSites
-from node.features.gateway.sites.ownership import SiteOwnership
+from node.gateway.proxy.busy_endpoint import BusyEndpoint, open_busy_endpoint
+from node.gateway.proxy.catalogue import POLL_INTERVAL_S, Catalogue, read_catalogue, reload_on_change
+from node.gateway.proxy.metrics import GatewayMetrics
+from node.gateway.sites.call_handlers import SiteCallHandlers
+from node.gateway.sites.directory import SiteDirectory
+from node.gateway.sites.local_sites import LocalSites
+from node.gateway.sites.ownership import SiteOwnership
 from node.ledger.home_record import HomeRecord
 from node.network.container_network import ContainerNetwork
 from node.peers.rpc import Peers

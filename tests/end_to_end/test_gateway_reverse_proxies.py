@@ -15,8 +15,8 @@ import httpx
 import pytest
 import trio
 
-from node.features.gateway.proxy.site_request import HEADERS
-from tests.node.features.gateway.http_parts import (
+from node.gateway.proxy.site_request import HEADERS
+from tests.node.gateway.http_parts import (
     PATIENCE_S,
     Backend,
     MemorySites,

@@ -14,7 +14,7 @@ import trio.testing
 from node.containers.allocations.monitoring.probes import OUTPUT_BYTES, probe
 from node.containers.runtime.errors import EnterError
 from node.containers.runtime.protocol import AttachCommand
-from node.features.gateway.sites.probe import wait_until_ready
+from node.gateway.sites.probe import wait_until_ready
 from scheduler.model.spec.health import Health, HttpCheck
 from tests.end_to_end.agents import is_running
 from tests.end_to_end.command_line import eventually

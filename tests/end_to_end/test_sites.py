@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 
 from node.containers.runtime.factory import lxc_problems
-from node.features.gateway.proxy.catalogue import DEMO
+from node.gateway.proxy.catalogue import DEMO
 from scheduler.model.config import SITE_LINGER_S
 from tests.end_to_end.command_line import FOFOCA, CommandLine, CommandResult, eventually, stop
 

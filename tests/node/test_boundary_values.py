@@ -9,7 +9,7 @@ from fofoca.errors import InvalidArgument
 from fofoca.job_syntax import parse_counts
 from fofoca.value_syntax import parse_http_check, parse_statuses, parse_volume
 from fofoca_cli.compose.service import _published
-from node.features.gateway.proxy.catalogue import App, problems
+from node.gateway.proxy.catalogue import App, problems
 from node.images.archive.decompress import _INPUT_CHUNK_BYTES, _ConcatenatedStreams
 from node.volumes import archive_worker
 

@@ -8,7 +8,7 @@ import pytest
 import trio
 
 from node.base.errors import Busy, Conflict, MissingImage, NodeError, PeerUnreachable, UnknownSite
-from node.features.gateway.sites.calls import SiteResponse
+from node.gateway.sites.calls import SiteResponse
 from scheduler.model.errors import Overloaded
 from scheduler.model.resources import Resources
 from scheduler.model.site import Site, SitePhase, SiteView

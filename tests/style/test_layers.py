@@ -22,7 +22,7 @@ MAY_IMPORT = {
     "fofoca": set(),
     "fofoca_cli": {"scheduler", "cluster", "sim", "fofoca", "node"},
 }  # fmt: skip
-ONLY_HERE_SIM = "node/features/start_forecasts.py"
+ONLY_HERE_SIM = "node/driver/start_forecasts.py"
 # A subpackage may import only from those to its left. "." stands for its other modules.
 ORDER = {
     "scheduler": """model < core < overcommit < placement < settings < queue | home | executor < sites < services
@@ -30,14 +30,14 @@ ORDER = {
     "cluster": "gossip < . < replication | store | problems",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes
-        < ledger | containers | version < driver < operations < features < api < agent""",
+        < ledger | containers | version < driver < operations < gateway | problems < features < api < agent""",
     "fofoca_cli": "lab < support < slurm < .",
     "node/base": ". < terminal < notation < http < client",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
-    "node/features": "gateway < ingress | backup | problems | .",
-    "node/features/gateway": "sites < proxy",
+    "node/features": "backup | ingress",
+    "node/gateway": "sites < proxy",
     "fofoca_cli/slurm": ". < options < output | site_import < commands",
     "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
         < client_code""",
@@ -61,7 +61,8 @@ socket ssl subprocess sys tempfile threading time trio urllib"""
 IMPURE = frozenset(IMPURE_NAMES.split())
 UNIX_MODULES = {"fcntl", "grp", "posix", "pty", "pwd", "resource", "syslog", "termios", "tty"}
 NEEDS_LINUX = (
-    *(f"node/{name}/" for name in ("host", "peers", "network", "ledger", "containers", "driver", "features")),
+    *(f"node/{name}/" for name in ("host", "peers", "network", "ledger", "containers", "driver", "gateway")),
+    "node/features/",
     "fofoca_cli/lab/",
     *(
         "node/base/processes.py",

@@ -81,9 +81,7 @@ def documents() -> Rows:
 
 def file_formats() -> Rows:
     """Yield the fields of user-written files and of the cluster's settings."""
-    catalogue = import_first(
-        "node.features.gateway.proxy.catalogue", "node.gateway.proxy.catalogue", "node.door.catalogue"
-    )
+    catalogue = import_first("node.gateway.proxy.catalogue", "node.gateway.proxy.catalogue", "node.door.catalogue")
     yield from struct(catalogue.App, "written application")
     yield from struct(import_first("sim.traces.mapping_file", "sim.traces.mapped").Mapping, "written mapping")
     yield from struct(import_first("sim.planning.cluster", "sim.cluster").NodeType, "written node")

@@ -27,10 +27,10 @@ from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes import shortfalls
 from node.features.backup.volumes.catalogue import DAMAGE_ALERT_S, BackupCatalogue
 from node.features.ingress.documents import host_names, node_problems
-from node.features.problems.problem_list import state_for_clients
-from node.features.problems.receivers import Receivers
 from node.network.peer_networks import KEY as NETWORK_KEY
 from node.network.remote.status import overlapping_nodes
+from node.problems.problem_list import state_for_clients
+from node.problems.receivers import Receivers
 from node.volumes.names import unoffered_volumes
 from scheduler.model.spec.files import UNAVAILABLE_LABEL
 from scheduler.placement.requirements import FAILOVER_LABEL, HOMES_DIFFERENCE, volume_error_label

@@ -15,8 +15,8 @@ from node.base import logs
 from node.base.aligned_sleep import aligned_sleep
 from node.base.errors import InvalidValue
 from node.driver.host_views import Hosts
-from node.features.problems.problem_list import ProblemList
-from node.features.problems.receivers import Receiver, Receivers
+from node.problems.problem_list import ProblemList
+from node.problems.receivers import Receiver, Receivers
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.spec import notify
 from scheduler.model.spec.notify import Notify

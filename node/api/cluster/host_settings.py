@@ -7,8 +7,8 @@ from node.api.framework.services import Services
 from node.base.errors import InvalidConfig, InvalidValue
 from node.config.gateway import GatewaySection
 from node.config.host_settings import ApplicationCatalogue, Gateway, HostSetting, HostVolume
-from node.features.gateway.proxy.catalogue import Catalogue, parse_apps
-from node.features.gateway.proxy.site_builder import find_faults
+from node.gateway.proxy.catalogue import Catalogue, parse_apps
+from node.gateway.proxy.site_builder import find_faults
 from node.host.mounts.volumes import read_roots
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.setting_checks import check_setting

@@ -13,7 +13,7 @@ from node.api.framework.routes import MISSING, route
 from node.base.errors import NotPermitted, UnknownSite, shorten
 from node.driver.hourly_file import KEEP_HOURS, Hour
 from node.driver.hourly_usage import HOUR_S, SITE_KEY_MAX, HourlyUsage
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.sites.directory import SiteDirectory
 from node.security.tokens import check_user_name
 
 

@@ -26,9 +26,9 @@ from node.driver.timings import Histogram, MeasureSource
 from node.features.backup.volumes.runner import VolumeBackups
 from node.features.ingress.directory import IngressDirectory
 from node.features.ingress.documents import host_names, node_problems
-from node.features.problems.problem_list import ProblemList, state_for_clients
 from node.host.inventory import Pressure, read_pressure
 from node.ledger.managed_etcd.high_availability import HighAvailability
+from node.problems.problem_list import ProblemList, state_for_clients
 from node.store.store import Store
 
 SERVICE_STATES = ("healthy", "updating", "degraded", "down", "unproven")

@@ -8,9 +8,9 @@ from cluster.problems.model import Problem, visible_to
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
 from node.base.errors import Conflict
-from node.features.problems.problem_list import ProblemList
-from node.features.problems.receivers import Receiver, Receivers
 from node.peers.fan_out import call_all
+from node.problems.problem_list import ProblemList
+from node.problems.receivers import Receiver, Receivers
 from scheduler.model.notice import NoticeKind
 
 

@@ -11,7 +11,7 @@ from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import TokenDocument
 from node.api.schema.render import to_document
 from node.base.errors import InvalidValue, NotFound, PeerUnreachable
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.sites.directory import SiteDirectory
 from node.peers.key_rotation import KeyRotation
 from node.security.tokens import ID, LIFETIME_S_MAX, Role, check_user_name
 from node.store.token_registry import IssuedToken, TokenRegistry

@@ -7,7 +7,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import InvalidValue
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.sites.directory import SiteDirectory
 from node.security.tokens import check_user_name
 from node.store.suspensions import Suspensions
 from scheduler.model.job import State

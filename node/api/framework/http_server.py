@@ -15,11 +15,11 @@ lazy from starlette.types import ASGIApp, Message, Scope
 
 from node.base import logs
 from node.base.errors import InvalidValue, NodeError
+from node.base.http.framing import Body, body_of
 from node.base.http.heads import Malformed, next_head, parse_raw_head
+from node.base.http.messages import Request, read_request
+from node.base.http.refusals import Refused, refused_head
 from node.base.http.streams import BufferedStream
-from node.features.gateway.proxy.errors import Refused, refused_head
-from node.features.gateway.proxy.framing import Body, body_of
-from node.features.gateway.proxy.head import Request, read_request
 
 BODY_READ_BYTES = 256 * 1024
 HEAD_BYTES_MAX = 32 * 1024

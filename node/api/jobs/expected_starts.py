@@ -9,7 +9,7 @@ from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.base.errors import InvalidValue
-from node.features.start_forecasts import StartForecasts
+from node.driver.start_forecasts import StartForecasts
 
 IDS_MAX = 1_000
 

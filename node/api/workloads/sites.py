@@ -19,10 +19,10 @@ from node.api.jobs.admission import Work, admit
 from node.api.schema.documents import SiteDocument, SiteIncidentDocument, SiteStatisticsDocument
 from node.api.schema.render import to_document
 from node.base.errors import NotPermitted, UnknownSite
-from node.features.gateway.proxy.catalogue import Catalogue
-from node.features.gateway.proxy.site_builder import build_site
-from node.features.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.proxy.site_builder import build_site
+from node.gateway.proxy.site_request import Busy, SiteRequest, busy_s, check
+from node.gateway.sites.directory import SiteDirectory
 from node.security.tokens import Role
 from scheduler.model.job import JobSpec
 from scheduler.model.site import SiteStatistics, SiteView

@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 
 from cluster.ingress import SITES, IngressSettings, Route
 from node.config.addresses import join_address
-from node.features.gateway.proxy.site_request import HEADERS
+from node.gateway.proxy.site_request import HEADERS
 
 ADMIN = "unix/state/admin.sock"
 """Paths are relative to Caddy's working directory, because the path of a socket is limited to 107 bytes."""

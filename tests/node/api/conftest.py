@@ -40,6 +40,7 @@ from node.driver.host_removal import HostRemoval
 from node.driver.host_views import Homes, Hosts
 from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
+from node.driver.start_forecasts import StartForecasts, compute_in_child
 from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
 from node.driver.trends import Trend
@@ -47,12 +48,9 @@ from node.features.backup.collector import BackupCollector
 from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes.runner import VolumeBackups
-from node.features.gateway.proxy.catalogue import Catalogue
-from node.features.gateway.sites.directory import SiteDirectory
 from node.features.ingress.directory import IngressDirectory
-from node.features.problems.problem_list import ProblemList
-from node.features.problems.receivers import Receivers
-from node.features.start_forecasts import StartForecasts, compute_in_child
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.sites.directory import SiteDirectory
 from node.images.build import BuildRequest
 from node.images.errors import ImageError
 from node.images.eviction import UnusedImage
@@ -67,6 +65,8 @@ from node.peers.gossip import GossipService
 from node.peers.joining.invitations import Invitations
 from node.peers.key_rotation import KeyRotation
 from node.peers.rpc import Peers, body_cipher
+from node.problems.problem_list import ProblemList
+from node.problems.receivers import Receivers
 from node.security.tokens import Tokens
 from node.store.host_settings import HostSettings
 from node.store.store import Store

@@ -23,7 +23,7 @@ from node.base.errors import (
     PeerUnreachable,
     is_outcome_unknown,
 )
-from node.features.gateway.sites.calls import error_from_response, error_response
+from node.gateway.sites.calls import error_from_response, error_response
 from node.images.errors import ImageError
 from node.peers import rpc
 from scheduler.model.errors import JobBusy, OwnerOverloaded

@@ -21,8 +21,8 @@ from node.api.operations.tracking import check_restarts
 from node.base.errors import NotPermitted, OutcomeUnknown
 from node.driver.cluster_objects import ClusterObjects
 from node.driver.service_control import ServiceControl
-from node.features.gateway.sites.directory import SiteDirectory
 from node.features.ingress.directory import IngressDirectory
+from node.gateway.sites.directory import SiteDirectory
 from node.operations.containers import SetRunning
 from node.operations.program import Plan
 from node.operations.services import Scale

@@ -5,8 +5,8 @@ from typing import Any
 import pytest
 
 from node.base.errors import Busy, Conflict
-from node.features.gateway.proxy.site_request import SiteRequest
-from node.features.gateway.sites.directory import SiteDirectory
+from node.gateway.proxy.site_request import SiteRequest
+from node.gateway.sites.directory import SiteDirectory
 from tests.node.api.samples import AWAKE, SITE_REQUEST, FakeSites
 
 

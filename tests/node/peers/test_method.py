@@ -4,7 +4,7 @@ import pytest
 
 from node.base.errors import PeerRefused
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
-from node.features.gateway.sites.calls import FREEZE, FreezeResult
+from node.gateway.sites.calls import FREEZE, FreezeResult
 from node.peers.dependents import REENCRYPT_METHOD
 from node.peers.method import DECIMAL, Method
 from node.version.monitor import CONSENT_METHOD

@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from node.features.start_forecasts import compute_in_child
+from node.driver.start_forecasts import compute_in_child
 from scheduler.model.events import Drain, Event, SetSetting, SubmitJob
 from scheduler.model.job import ArrayRange, Constraint, JobKind, JobSpec, Operator
 from scheduler.model.resources import Resources

@@ -5,7 +5,7 @@ import json
 import pytest
 
 from node.base.errors import ApiProblem
-from node.features.gateway.proxy.metrics import AccessLogEntry
+from node.gateway.proxy.metrics import AccessLogEntry
 from scheduler.home.meters import INTERVAL_S
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell

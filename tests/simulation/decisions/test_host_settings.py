@@ -9,10 +9,10 @@ import pytest
 import trio
 
 from node.api.cluster.host_settings import NAME_CHARS_MAX
-from node.features.gateway.proxy.catalogue import Catalogue
-from node.features.gateway.proxy.server import open_listeners
-from node.features.gateway.proxy.site_builder import build_site
-from node.features.gateway.proxy.site_request import SiteRequest
+from node.gateway.proxy.catalogue import Catalogue
+from node.gateway.proxy.server import open_listeners
+from node.gateway.proxy.site_builder import build_site
+from node.gateway.proxy.site_request import SiteRequest
 from node.store.maintenance import backed_up_records
 from node.volumes.names import unoffered_volumes
 from tests.simulation import host as simulated_host

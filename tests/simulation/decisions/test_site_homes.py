@@ -8,9 +8,9 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from node.features.gateway.proxy.site_builder import build_site
-from node.features.gateway.proxy.site_request import SiteRequest
-from node.features.gateway.sites import calls
+from node.gateway.proxy.site_builder import build_site
+from node.gateway.proxy.site_request import SiteRequest
+from node.gateway.sites import calls
 from scheduler.sites.rendezvous import controller_of
 from tests.simulation.checks.attempts import overlapping_writers
 from tests.simulation.cluster import HostSpec, Run

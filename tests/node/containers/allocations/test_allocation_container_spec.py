@@ -23,7 +23,7 @@ from node.containers.allocations.container_spec import (
 )
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
-from node.features.gateway.proxy import site_builder
+from node.gateway.proxy import site_builder
 from node.images.config import ImageConfig
 from node.images.stack import ImageStack
 from scheduler.model.errors import InvalidSpec

@@ -1,0 +1,57 @@
+"""Backups of the cluster's state: on request, and as automatic snapshots."""
+
+from node.agent.data_directory import DataDirectory
+from node.agent.earlier_formats import backed_up_files
+from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.subsystems.hosts import FAILOVER_ONLY
+from node.agent.subsystems.wiring import Wiring
+from node.config.agent import AgentConfig
+from node.features.backup.collector import BackupCollector
+from node.features.backup.creation import BackupCreator
+from node.features.backup.snapshot_directory import SnapshotDirectory
+from node.features.backup.snapshots import ClusterSnapshots
+from node.features.backup.volumes.catalogue import BackupCatalogue
+from node.ledger.home_record import RecordLocator
+
+
+def start(
+    wiring: Wiring,
+    config: AgentConfig,
+    base: BaseParts,
+    parts: SchedulerParts,
+    location: RecordLocator,
+    catalogue: BackupCatalogue,
+) -> ClusterSnapshots:
+    directory = DataDirectory(config.data_dir)
+    snapshots = ClusterSnapshots(
+        directory=SnapshotDirectory(directory.snapshots),
+        store=base.store,
+        peers=base.peers,
+        hosts=base.hosts,
+        version=base.version,
+        keys=base.gossip.key_ring,
+        goal=parts.hosts.copy_goal,
+        require_space=base.new_work.require_disk,
+        repositories=catalogue.used_repositories,
+    )
+    collector = creator = None
+    if base.protection is not None:
+        assert parts.home.archive is not None
+        place = base.protection.place
+        collector = BackupCollector(config, backed_up_files(directory), base.store, location, base.peers, base.backups)
+        creator = BackupCreator(
+            collector,
+            homes=lambda: {base.peers.name, *parts.homes.states()},
+            ha_disabled=lambda: place.now.version > 0 and place.etcd is None,
+            segments=parts.home.archive.segments,
+        )
+
+        async def run() -> None:
+            await snapshots.run(creator)
+
+        wiring.host_tasks.append(run)
+        wiring.copiers.append(snapshots.replicator.hand_over)
+    wiring.api.add_optional(BackupCollector, collector, FAILOVER_ONLY)
+    wiring.api.add_optional(BackupCreator, creator, FAILOVER_ONLY)
+    wiring.api.add(ClusterSnapshots, snapshots)
+    return snapshots
