@@ -5,19 +5,6 @@ strict: true
 # Link to page.html instead of page/, so that the site also works without a web server.
 use_directory_urls: false
 
-# Released programs print these paths, so each has a page that links to its successor.
-not_in_nav: |
-  /config.md
-  /door.md
-  /guides/purchase-planning.md
-  /http-api.md
-  /monitoring.md
-  /operations.md
-  /reference/sites.md
-  /simulation.md
-  /traces.md
-  /troubleshooting.md
-
 validation:
   omitted_files: warn
   absolute_links: warn

@@ -120,7 +120,6 @@ REAL_PATHS = (
     # Compatibility
     "upgrade/test_released_bytes.py",
     "upgrade/test_released_clients.py::test_previous_release",
-    "upgrade/test_released_names.py",
     "upgrade/test_rolling_upgrade.py::test_ha_cluster",
     "upgrade/test_surface.py",
 )

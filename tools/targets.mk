@@ -20,7 +20,7 @@ unexport PYTHONDONTWRITEBYTECODE
 CI_PARTS := test-simulations test-real-paths
 LAB_PARTS := test-end-to-end test-browsers test-alerts test-packages test-older-releases test-benchmarks test-windows
 HOST_PARTS := test-one-host test-two-hosts test-three-hosts test-nfs-homes test-ansible test-selinux test-checkout
-RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds test-released $(HOST_PARTS)
+RELEASE_PARTS := $(LAB_PARTS) test-models test-overload test-planted-faults test-fresh-seeds $(HOST_PARTS)
 RELEASE_PARTS += test-command-server
 PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py tests/fofoca_cli/test_copying_in.py
 PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers features files gateway host images network security volumes)
@@ -28,7 +28,6 @@ RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
 .PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
 .PHONY: check-systems wine confined-demo confined-test test-fast quick-tests client-tests $(CI_PARTS) $(RELEASE_PARTS)
-.PHONY: test-long long-tests long-tests-in-real-time long-simulations extended-tests
 .PHONY: packages-for-demo packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
 
@@ -92,21 +91,6 @@ test-planted-faults: setup
 
 test-fresh-seeds: setup
 	@$(BIN)/python -m tests.simulation --workload all --seed $$(date +%s) --seeds $(FRESH_SEEDS) --processes $$(nproc) --keep-going
-
-test-released: host-for-tests
-	@$(BIN)/python -m tests.upgrade.released_tests $(if $(RELEASE),--release $(RELEASE)) $(FILES) -- $(OPTIONS)
-
-# Scripts written for earlier releases use these groups of parts.
-test-long: setup
-	@$(MAKE) --no-print-directory --keep-going docs long-tests
-
-long-tests: long-tests-in-real-time long-simulations extended-tests
-
-long-tests-in-real-time: test-real-paths test-end-to-end test-older-releases
-
-long-simulations: test-simulations test-models
-
-extended-tests: test-browsers test-alerts test-packages test-benchmarks
 
 packages-for-demo:
 	@tools/prepare-host demo

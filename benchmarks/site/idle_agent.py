@@ -32,7 +32,7 @@ def running_lab(code: Path, suffix: str, nodes: int) -> Iterator[list[psutil.Pro
     """Start a lab with the code in a directory, and yield its agents."""
     name = os.environ.get("FOFOCA_LAB", "idle") + suffix
     variables = {**os.environ, "FOFOCA_LAB": name}
-    command = [sys.executable, str(code / "_fofoca_main.py"), "fofoca_cli", "lab"]
+    command = [sys.executable, str(code / "_fofoca_main.py"), released.command_module(code), "lab"]
     try:
         subprocess.run([*command, "up", "--ha", f"--nodes={nodes}"], env=variables, check=True, stdout=sys.stderr)
         with patch.dict(os.environ, variables):

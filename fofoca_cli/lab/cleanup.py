@@ -67,9 +67,10 @@ def leftovers(known_pids: Iterable[int] = ()) -> Iterator[str]:
     yield from (f"directory {path}" for path in _directories() if path.exists())
 
 
-# The last name is the host process's module in the released version, whose labs may still be running.
 HOST_PROCESSES = {
-    b"fofoca_cli.lab." + name for name in (b"host_process", b"relay", b"dns_relay", b"keeper", b"power_switch")
+    package + name
+    for package in (b"fofoca_cli.lab.", b"node.lab.")  # A lab of release 0.10 may still be running.
+    for name in (b"host_process", b"relay", b"dns_relay", b"power_switch")
 }
 
 

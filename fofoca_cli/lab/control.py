@@ -41,7 +41,6 @@ from node.images.reference import HUB
 lazy from node.images.busybox import build_busybox_rootfs
 
 JOIN_TIMEOUT_S = 90.0
-STOP_TIMEOUT_S = 10.0
 KILL_TIMEOUT_S = 5.0
 START_TIMEOUT_S = 20.0
 IMPORT_TIMEOUT_S = 60.0
@@ -153,6 +152,7 @@ def power_on(name: str) -> state.LabNode:
     with locked():
         lab = running()
         node = node_of(lab, name)
+        hosts.renew_power_switch()
         if state.is_on(node):
             os.kill(node.keeper_pid, signal.SIGUSR1)  # makes the host process start the agent
         else:
@@ -276,7 +276,7 @@ def _stop_agents(lab: Lab) -> None:
     """Stop the agents gracefully. The host processes must stay, because cleanup finds orphaned tasks below them."""
     cleanup.thaw(layout.cgroup_root())
     pids = {agent_pid(node) for node in lab.nodes if state.is_on(node)}
-    cleanup.terminate(pids - {0}, STOP_TIMEOUT_S)
+    cleanup.terminate(pids - {0}, hosts.STOP_TIMEOUT_S)
 
 
 def _isolated_lab() -> Lab:

@@ -11,8 +11,9 @@ import shlex
 import subprocess
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from pathlib import Path
 
-from fofoca_cli.lab import configuration, layout, state
+from fofoca_cli.lab import cleanup, configuration, layout, state
 from fofoca_cli.lab.configuration import NodeShape
 from fofoca_cli.lab.errors import LabFailure
 from fofoca_cli.lab.state import Lab, LabNode
@@ -24,6 +25,7 @@ lazy from node.ledger.managed_etcd.etcd_program import find_program
 
 DETACH_TIMEOUT_S = 90.0
 """The timeout for starting a detached process. This takes about a second unless the machine is very busy."""
+STOP_TIMEOUT_S = 10.0
 FORK_ABOVE_NODES = 8
 """The agents of larger labs are forked from one process, which saves most of their start-up time."""
 
@@ -98,10 +100,26 @@ def start_dns_relay() -> None:
         raise LabFailure("Cannot start the DNS relay, which --online needs. Its output is:", result.stderr.splitlines())
 
 
+def renew_power_switch() -> None:
+    """Replace a power switch of release 0.10, whose modules no longer exist. Raises LabFailure."""
+    program = layout.power_program("on")
+    if program.exists() and "node.lab.power_switch" in program.read_text():
+        pids = cleanup.host_process_pids()
+        cleanup.terminate(
+            {pid for pid in pids if b"node.lab.power_switch" in cleanup.command_line(pid)}, STOP_TIMEOUT_S
+        )
+        _power_socket().unlink(missing_ok=True)
+        start_power_switch()
+
+
+def _power_socket() -> Path:
+    return layout.state_directory() / "power.sock"
+
+
 def start_power_switch() -> None:
     """Write the programs with which the agents switch nodes off and on, and start their server. Raises LabFailure."""
     switch = [*RUN_MODULE, "fofoca_cli.lab.power_switch"]
-    socket_path = str(layout.state_directory() / "power.sock")
+    socket_path = str(_power_socket())
     layout.data_directory().mkdir(parents=True, exist_ok=True)
     for action in ("off", "on"):
         program = layout.power_program(action)

@@ -13,7 +13,6 @@ import pytest
 from node.base.version import version
 from tests.end_to_end.booted_copy import BootedCopy
 from tests.end_to_end.built_packages import MARKS, built_deb, unbundled_deb
-from tests.style.pages import released_installed_pages
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY
@@ -195,7 +194,6 @@ def test_packaged_documentation_has_no_broken_links(tree: Path) -> None:
     ]
     assert len(links) > 100
     assert [str(link) for link in links if not link.exists()] == []
-    assert [page for page in released_installed_pages() if not (pages / page).exists()] == []
 
 
 def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packages: Packages) -> None:

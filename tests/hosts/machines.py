@@ -230,7 +230,7 @@ class Host:
         The agent is restarted if any file changed. Changes to C code, units or dependencies need a new package.
         """
         library = self.run("dirname /usr/lib/fofoca/lib/python3*/site-packages/scheduler").strip()
-        packages = ("cluster/", "fofoca/", "node/", "scheduler/", "sim/")
+        packages = ("cluster/", "fofoca/", "fofoca_cli/", "node/", "scheduler/", "sim/")
         names = [name for name in working_files() if name.startswith(packages) and name.endswith(".py")]
         sums = run("env", "-C", CHECKOUT, "md5sum", *names)
         report = self.attempt(f"cd {library} && md5sum --check --quiet", stdin=sums.encode()).stdout

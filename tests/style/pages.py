@@ -1,14 +1,10 @@
-"""Find the manual's anchors, and the pages that released programs name."""
+"""Find the manual's anchors."""
 
 import re
-import subprocess
 from collections import Counter
 from pathlib import Path
 
-from tests.upgrade.released import COMMITS
-
 ROOT = Path(__file__).parents[2]
-INSTALLED_PAGE = re.compile(r"/usr/share/doc/fofoca/([\w/-]+\.md)")
 
 
 def anchors(page: Path) -> set[str]:
@@ -22,12 +18,3 @@ def anchors(page: Path) -> set[str]:
         names.add(f"{name}-{seen[name]}" if seen[name] else name)
         seen[name] += 1
     return names
-
-
-def git(*arguments: str) -> str:
-    return subprocess.run(["git", "-C", str(ROOT), *arguments], capture_output=True, text=True, check=True).stdout
-
-
-def released_installed_pages() -> set[str]:
-    """Return the pages that released packages name, relative to the installed manual."""
-    return set(INSTALLED_PAGE.findall(git("grep", "-h", "/usr/share/doc/fofoca/", *COMMITS, "--", "packaging")))

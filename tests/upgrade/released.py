@@ -33,6 +33,8 @@ def _signed(call):
 _resource.RLIM_INFINITY = -1
 _resource.getrlimit, _resource.prlimit = _signed(_resource.getrlimit), _signed(_resource.prlimit)
 """
+ENTRY_POINT = "from node.cli import main\n"
+"""The `_fofoca_main.py` of a release without one. This environment's `fofoca` script imports it."""
 NEWER_SYSCALLS = """
 import os as _os, signal as _signal
 from node import _pidfds
@@ -69,6 +71,8 @@ def export(directory: Path, commit: str = PREVIOUS) -> str:
     if archive.returncode != 0:
         return f"the released commit is not in this clone: {archive.stderr.decode().strip()}"
     subprocess.run(["tar", "-x", "-C", directory], input=archive.stdout, check=True)
+    if commit in COMMITS[:5]:
+        (directory / "_fofoca_main.py").write_text(ENTRY_POINT)
     _adapt_to_interpreter(directory / "node", commit)
     return ""
 
@@ -96,6 +100,11 @@ def reservation(code: Path) -> dict[str, dict[str, Any]]:
     """
     node = "n9" if code.name in COMMITS[:2] else "n1"
     return {"reservation/evening": {"nodes": [node], "start_unix_s": 4e9, "end_unix_s": 4.1e9, "users": ["ana"]}}
+
+
+def command_module(code: Path) -> str:
+    """Return the module that `python -m` runs as the `fofoca` command of this code."""
+    return "fofoca_cli" if (code / "fofoca_cli").exists() else "node.cli"
 
 
 def environment(code: Path) -> dict[str, str]:

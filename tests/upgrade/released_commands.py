@@ -1,4 +1,4 @@
-"""Every command of the releases from 0.6, classified by whether it reads or backs up a cluster."""
+"""Every command of the previous release, classified by whether it reads or backs up a cluster."""
 
 PASSPHRASE = "--passphrase-file ../passphrase"
 PROJECT = "-p shop"

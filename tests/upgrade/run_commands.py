@@ -1,4 +1,4 @@
-"""Run commands of the code on the import path. Each runs in a fork, because imports are most of a command's time.
+"""Run commands of the release on the import path. Each runs in a fork, because imports are most of a command's time.
 
 Stdin has a JSON list of command lines. The output has the exit code, stdout and stderr of each, and the names of all
 commands that the release has.
@@ -11,14 +11,11 @@ import os
 import shlex
 import sys
 from importlib import import_module
-from importlib.util import find_spec
 from tempfile import TemporaryFile
 from typing import IO
 
-import fofoca_cli
-from fofoca_cli.command_tree import walk
-from fofoca_cli.program import program
-from fofoca_cli.slurm.commands import program as slurm
+cli = import_module("node.cli")
+slurm = import_module("node.slurm.commands.program")
 
 
 def execute(line: str, stdout: IO[str], stderr: IO[str]) -> None:
@@ -29,7 +26,7 @@ def execute(line: str, stdout: IO[str], stderr: IO[str]) -> None:
         sys.argv[:] = words
         slurm.main()
     sys.argv[:] = ["fofoca", *words]
-    fofoca_cli.main()
+    cli.main()
 
 
 def run(line: str) -> tuple[int | None, str, str]:
@@ -43,11 +40,12 @@ def run(line: str) -> tuple[int | None, str, str]:
 
 
 if __name__ == "__main__":
-    names = [*dict(walk(program)), *slurm.COMMANDS]
+    commands = import_module("node.cli.command_tree").walk(import_module("node.cli.program").program)
+    names = [*dict(commands), *slurm.COMMANDS]
     for module in (
-        "node.features.backup.restore" if find_spec("node.features") else "node.backup.restore",
-        "fofoca_cli.lab.control",
-        *(f"fofoca_cli.slurm.commands.{name}" for name in slurm.COMMANDS),
+        "node.features.backup.restore",
+        "node.lab.control",
+        *(f"node.slurm.commands.{name}" for name in slurm.COMMANDS),
     ):
         import_module(module)
     gc.freeze()

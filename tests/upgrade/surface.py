@@ -23,7 +23,7 @@ Rows = Iterator[tuple[str, dict[str, Any]]]
 
 
 def import_first(*modules: str) -> Any:
-    """Import the first of these modules that exists. List the current name first."""
+    """Import the first of these modules that exists. List the released name first."""
     for name in modules[:-1]:
         with suppress(ImportError):
             return import_module(name)
@@ -46,8 +46,7 @@ def commands(command: click.Command, path: str = "fofoca") -> Rows:
             yield f"{path} {name}", facts
         position += argument
     if isinstance(command, click.Group):
-        hidden: Any = import_first("fofoca_cli.command_tree", "fofoca_cli.program")
-        for name in hidden.spellings(command) if hasattr(hidden, "spellings") else command.list_commands(context):
+        for name in import_first("node.cli.command_tree", "fofoca_cli.command_tree").spellings(command):
             inner = command.get_command(context, name)
             assert inner is not None
             yield f"{path} {name}", {}
@@ -65,15 +64,9 @@ def requests() -> Rows:
 
 def documents() -> Rows:
     """Yield the fields of API requests and responses."""
-    yield from struct(
-        import_first("node.api.schema.job_schema", "node.api.job_schema", "node.api.schemas").JobBody, "sent job"
-    )
-    documents = {
-        **vars(import_first("node.api.cluster.keys", "node.api.schema.documents", "node.api.documents")),
-        **vars(import_first("node.api.workloads.sites", "node.api.sites")),
-        **vars(import_first("node.api.schema.documents", "node.api.documents")),
-        **vars(import_first("node.api.schema.image_documents", "node.api.schema.documents", "node.api.documents")),
-    }
+    yield from struct(import_module("node.api.schema.job_schema").JobBody, "sent job")
+    modules = ("cluster.keys", "workloads.sites", "schema.documents", "schema.image_documents")
+    documents = {name: kind for module in modules for name, kind in vars(import_module(f"node.api.{module}")).items()}
     for name, kind in documents.items():
         if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and name.endswith("Document"):
             yield from struct(kind, f"answered {name}")
@@ -81,11 +74,11 @@ def documents() -> Rows:
 
 def file_formats() -> Rows:
     """Yield the fields of user-written files and of the cluster's settings."""
-    catalogue = import_first("node.gateway.proxy.catalogue", "node.gateway.proxy.catalogue", "node.door.catalogue")
+    catalogue = import_first("node.features.gateway.proxy.catalogue", "node.gateway.proxy.catalogue")
     yield from struct(catalogue.App, "written application")
-    yield from struct(import_first("sim.traces.mapping_file", "sim.traces.mapped").Mapping, "written mapping")
-    yield from struct(import_first("sim.planning.cluster", "sim.cluster").NodeType, "written node")
-    for name, kind in import_first("scheduler.model.settings", "scheduler.settings").KINDS.items():
+    yield from struct(import_module("sim.traces.mapping_file").Mapping, "written mapping")
+    yield from struct(import_module("sim.planning.cluster").NodeType, "written node")
+    for name, kind in import_module("scheduler.model.settings").KINDS.items():
         yield from struct(kind, f"written {name}")
 
 
@@ -127,8 +120,8 @@ def kinds(kind: types.Type) -> Iterator[str]:
 
 def settings() -> Rows:
     """Yield each setting with valid sample values, taken from its default, bounds and choices."""
-    config = import_first("node.base.config.agent", "node.config.agent", "node.config")
-    declared = import_first("node.base.config.section", "node.config.section", "node.settings")
+    config = import_first("node.base.config.agent", "node.config.agent")
+    declared = import_first("node.base.config.section", "node.config.section")
     for section in config.all_sections():
         for field, _ in declared.fields_of(section):
             declaration = declared.declaration_of(field)
@@ -144,7 +137,7 @@ def accepts(section: Any, table: dict[str, Any]) -> bool:
     """Return whether the table is valid for this configuration section."""
     try:
         section.read(table)
-    except import_first("node.base.errors", "node.errors").InvalidConfig:
+    except import_module("node.base.errors").InvalidConfig:
         return False
     return True
 
@@ -169,6 +162,6 @@ def library() -> Rows:
 
 if __name__ == "__main__":
     gc.disable()  # The process is short, and its imports create little garbage.
-    program = import_module("fofoca_cli.program").program
+    program = import_first("node.cli.program", "fofoca_cli.program").program
     everything = chain(commands(program), requests(), documents(), file_formats(), settings(), library())
     sys.stdout.write(json.dumps(dict(everything)))

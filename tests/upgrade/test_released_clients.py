@@ -1,4 +1,4 @@
-"""Every released command that reads or backs up works with a current cluster that uses every feature."""
+"""Every command of the previous release that reads or backs up works with a current cluster that uses every feature."""
 
 import json
 import os
@@ -18,9 +18,7 @@ from tests.upgrade.mixed_lab import NODES, MixedLab
 from tests.waiting import HANG_S
 
 pytestmark = [pytest.mark.slow, NEEDS_LXC]
-REFUSALS = {"cluster": "Expected `array`, got `str`", "node": "This backup needs Fofoca"}
-LATER_REFUSALS = {"cluster": "This version of Fofoca cannot read its row", "node": "Run the Fofoca version that wrote"}
-"""From 0.8, a release restores the original rows, and so refuses those of a newer release itself."""
+REFUSALS = {"cluster": "This version of Fofoca cannot read its row", "node": "Run the Fofoca version that wrote"}
 
 
 class FullCluster(NamedTuple):
@@ -82,8 +80,7 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
         host = Agents(directory / scope, 1)["n1"]
         words = (scope, "restore", directory / f"{scope}.backup", "--config", host.config, *options)
         release = CommandLine("", released.environment(code))
-        refusals = LATER_REFUSALS if code.name in released.COMMITS[7:] else REFUSALS
-        assert refusals[scope] in release(*words).err
+        assert REFUSALS[scope] in release(*words).err
         assert not (host.data / "ledger.db").exists()
         CommandLine("").ok(*words)
 
@@ -93,11 +90,5 @@ def check_backups(cluster: FullCluster, code: Path) -> None:
 
 @pytest.mark.parametrize("released_code", [released.PREVIOUS], indirect=True, ids=["previous"])
 def test_previous_release_reads_and_backs_up_every_feature(cluster, released_code):
-    check_reading_commands(cluster, released_code)
-    check_backups(cluster, released_code)
-
-
-@pytest.mark.parametrize("released_code", released.COMMITS[5:-1], indirect=True, ids=lambda commit: commit[:7])
-def test_older_release_reads_and_backs_up_every_feature(cluster, released_code):
     check_reading_commands(cluster, released_code)
     check_backups(cluster, released_code)

@@ -1,4 +1,4 @@
-"""The commands, requests, settings and imports of each released commit still exist and keep their meaning.
+"""The commands, requests, settings and imports of the previous release still exist and keep their meaning.
 
 New ones may be added, and existing ones may accept more values. A response may gain fields but must not lose any.
 """
@@ -32,11 +32,11 @@ def surface(code: Path) -> Surface:
     return surface
 
 
-@pytest.fixture(scope="module", params=released.COMMITS, ids=lambda commit: commit[:7])
-def before(request: pytest.FixtureRequest) -> Surface:
-    """Return a release's surface. The fixture `released_code` would also compile its C programs, which is slow."""
+@pytest.fixture(scope="module")
+def before() -> Surface:
+    """Return the previous release's surface. The fixture `released_code` would also compile C programs."""
     with tempfile.TemporaryDirectory(prefix="fofoca-surface.") as directory:
-        if error := released.export(Path(directory), request.param):
+        if error := released.export(Path(directory)):
             pytest.skip(error)
         return surface(Path(directory))
 
@@ -116,7 +116,6 @@ def test_manual_lists_released_commits() -> None:
 
 def test_import_paths_from_released_manual_still_work() -> None:
     for module, names in {
-        "scheduler.backfill": ("Easy",),
         "scheduler.model": ("JobSpec", "Report", "Resources"),
         "scheduler.snapshot": ("NodeSnapshot", "Rules"),
     }.items():

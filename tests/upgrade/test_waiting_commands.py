@@ -69,28 +69,3 @@ def test_command_keeps_its_modules_through_upgrades_until_it_exits(tmp_path: Pat
     assert command.returncode == 0
     run_step(tmp_path, "retain_modules")
     assert not (tmp_path / "in-use").exists()
-
-
-@pytest.mark.parametrize("released_code", [released.COMMITS[6]], indirect=True, ids=["0.7"])
-@pytest.mark.parametrize(
-    "modules",
-    [
-        (SLURM, "fofoca_cli.slurm.commands.srun", "fofoca_cli.slurm.commands.allocation"),
-        ("fofoca_cli", "fofoca_cli.commands.run"),
-    ],
-    ids=["srun", "run"],
-)
-def test_command_that_cannot_retain_its_modules_imports_the_current_ones(
-    tmp_path: Path, released_code: Path, modules: tuple[str, ...]
-) -> None:
-    library = tmp_path / "site-packages"
-    library.symlink_to(released_code)
-    with waiting_command(library, *modules) as command:
-        library.unlink()
-        library.symlink_to(released.REPOSITORY)
-        # Only srun and salloc import the module for terminals.
-        late_modules = (
-            LATE_MODULES if SLURM in modules else LATE_MODULES.removeprefix("fofoca_cli.slurm.commands.terminal")
-        )
-        command.communicate(late_modules)
-    assert command.returncode == 0

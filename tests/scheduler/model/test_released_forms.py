@@ -115,9 +115,8 @@ def request_of(directory, compose_file):
         threading.Thread(target=server.serve_forever, args=(0.01,)).start()
         try:
             connection = {"FOFOCA_API": f"http://127.0.0.1:{server.server_port}", "FOFOCA_TOKEN": "unchecked"}
-            result = run(
-                directory, "-m", "fofoca_cli", "service", "deploy", "web", "-f", str(compose_file), **connection
-            )
+            module = released.command_module(directory)
+            result = run(directory, "-m", module, "service", "deploy", "web", "-f", str(compose_file), **connection)
         finally:
             server.shutdown()
     assert bodies, result.stderr.decode()

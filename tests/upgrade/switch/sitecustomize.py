@@ -11,10 +11,12 @@ from pathlib import Path
 
 _links = Path(os.environ["LINKS_TO_CODE"])
 _node_link = _links / Path(sys.orig_argv[-1]).stem  # an agent's last argument is its configuration, NODE.toml
-_is_agent = _node_link.is_symlink() and not any(
-    word.startswith("fofoca_cli.lab.") for word in sys.orig_argv
-)  # these only start an agent
+_starts_agents = any(word.startswith(("fofoca_cli.lab.", "node.lab.")) for word in sys.orig_argv)
+_is_agent = _node_link.is_symlink() and not _starts_agents
 _code = os.readlink(_node_link if _is_agent else _links / "others")
+_module, _other = ("fofoca_cli", "node.cli") if Path(_code, "fofoca_cli").exists() else ("node.cli", "fofoca_cli")
+if _is_agent and _other in sys.orig_argv:  # The lab's host runs the other release.
+    os.execv(sys.executable, [_module if word == _other else word for word in sys.orig_argv])
 sys.path.insert(0, _code)
 if _is_agent and "--first-start" in sys.argv and not Path(_code).samefile(Path(__file__).parents[3]):
     del sys.argv[-2:]  # current lab hosts pass this option, which released agents lack
