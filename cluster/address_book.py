@@ -71,8 +71,8 @@ class Listing(msgspec.Struct, frozen=True, array_like=True):
     version: int
     pools: tuple[str, ...]
     tasks: tuple[TaskAddresses, ...]
-    services: tuple[TaskAddresses, ...] | None = None
-    """The instances that the receiver must guard. It is None if the sender cannot guard any."""
+    services: tuple[TaskAddresses, ...]
+    """The instances that the receiver must guard."""
     targets: tuple[Target, ...] = ()
     """The addresses that the receiver watches, and those of open services."""
     scopes: dict[str, Scope] | None = None
@@ -458,13 +458,12 @@ class AddressBook:
         peer = self.peers.get(node)
         if peer is None or request.version <= peer.recorded_since or response.pools != peer.pools:
             return False
-        stored_owners = {task.owner for task in (*response.tasks, *(request.services or ()))}
+        stored_owners = {task.owner for task in (*response.tasks, *request.services)}
         stored_owners.update(owner for target in request.targets for owner in target.audiences)
         _drop_replaced_disclosures(peer, request.version, stored_owners)
-        if response.services is not None:
-            for local in self._local.values():
-                if local.version < request.version and local.tasks[0] in self._services:
-                    peer.delegated = peer.delegated.union(local.tasks)
+        for local in self._local.values():
+            if local.version < request.version and local.tasks[0] in self._services:
+                peer.delegated = peer.delegated.union(local.tasks)
         peer.is_cleared = True
         peer.introduced = max(peer.introduced, request.version)
         if response.version > peer.version:
@@ -525,11 +524,9 @@ class AddressBook:
         peer = self.peers[node]
         peer.version = listing.version
         peer.services = listing.services
-        instances = (Target(address, task.owner) for task in listing.services or () for address in task.addresses)
+        instances = (Target(address, task.owner) for task in listing.services for address in task.addresses)
         peer.targets = tuple(each for each in (*instances, *listing.targets) if is_within(each.address, peer.pools))
-        if listing.services is None:
-            peer.delegated = frozenset()
-        distinct_tasks = dict.fromkeys((*relevant_tasks, *(listing.services or ())))
+        distinct_tasks = dict.fromkeys((*relevant_tasks, *listing.services))
         peer.scopes = None
         if (scopes := listing.scopes) is not None:
             peer.scopes = {each: scopes[each] for task in distinct_tasks for each in task.addresses if each in scopes}

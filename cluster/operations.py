@@ -33,7 +33,7 @@ class When(enum.StrEnum):
     FAILURE = "failure"
     """The step undoes earlier ones, and runs only if one of those has failed or was cancelled."""
     ERROR = "error"
-    """Like FAILURE, but the step does not run after a cancellation. It needs cluster version 7."""
+    """Like FAILURE, but the step does not run after a cancellation."""
     ALWAYS = "always"
     """The step starts a workload that an earlier step has stopped. It cannot be cancelled."""
 

@@ -31,7 +31,7 @@ lazy from fofoca.tar.reader import TarReader
 
 CHUNK_BYTES = 1 << 20
 NEVER_UNIX_S = 253_370_764_800.0
-"""The expiry of a result that nobody has downloaded. It is in the year 9999, so that older clients can show it."""
+"""The expiry of a result that nobody has downloaded. It is in the year 9999, so that clients can show it as a date."""
 DIGEST_PREFIX = "sha256:"
 ENTRIES_MAX = 1_000_000
 """The maximum number of files, directories and links in one archive."""

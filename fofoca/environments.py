@@ -17,7 +17,7 @@ from typing import Any
 from fofoca import environment_builder as builder
 from fofoca.archives import pack_bytes
 from fofoca.documents import PolicyDocument
-from fofoca.errors import InvalidArgument, InvalidRequest, JobFailed, NotFound
+from fofoca.errors import InvalidArgument, InvalidRequest, JobFailed
 from fofoca.files import upload_archive
 from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords
@@ -41,10 +41,7 @@ exec "$@\""""
 
 
 def _policy(operations: Operations) -> Operation[PolicyDocument | None]:
-    try:
-        settings = yield from operations.fetch(API.list_settings_of_kind("policy"))
-    except NotFound, InvalidRequest:  # Earlier releases lack this kind of setting.
-        return None
+    settings = yield from operations.fetch(API.list_settings_of_kind("policy"))
     return next((setting for setting in settings if setting["kind"] == "policy"), None)
 
 

@@ -254,7 +254,7 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
     is_stopping = False
     digests = dict[int, str]()
     first = 0
-    ranks = None  # Older agents reject this parameter, and have no arrays of gangs.
+    ranks = None
     while True:
         job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE, ranks=ranks).json()
         if is_gang_array(job) and not ranks:

@@ -165,9 +165,9 @@ class Operations:
         try:
             return (yield from send(body)).json()
         except InvalidRequest as problem:
-            if not submitter.can_amend(body, problem):
+            if not submitter.needs_directory(body, problem):
                 raise
-            body = yield from self._transfer(submitter.amended, body=body, problem=problem)
+            body = yield from self._transfer(submitter.amended, body=body)
         return (yield from send(body)).json()
 
     def submit_body(self, body: Mapping[str, Any]) -> Operation[int]:

@@ -63,17 +63,13 @@ def _is_text(value: str) -> bool:
     return value.isascii() or not any("\ud800" <= character <= "\udfff" for character in value)
 
 
-def can_amend(body: Mapping[str, Any], problem: ApiProblem) -> bool:
-    """Return whether a node requires a copy of the directory, or has release 0.8 and rejects the field `submitter`."""
-    return "submitter" in body and (problem.code == "sync-required" or problem.document.get("field") == "submitter")
+def needs_directory(body: Mapping[str, Any], problem: ApiProblem) -> bool:
+    """Return whether a node has refused a job because it requires a copy of the submitter's directory."""
+    return "submitter" in body and problem.code == "sync-required"
 
 
-def amended(
-    agents: Agents, body: Mapping[str, Any], problem: ApiProblem, warn: Warn, progress: Progress | None = None
-) -> dict[str, Any]:
-    """Return the body to submit after a refusal for which `can_amend` is true."""
-    if problem.code != "sync-required":
-        return {name: value for name, value in body.items() if name != "submitter"}
+def amended(agents: Agents, body: Mapping[str, Any], warn: Warn, progress: Progress | None = None) -> dict[str, Any]:
+    """Return the body to submit after a refusal for which `needs_directory` is true."""
     jobs = jobs_of(body)
     needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not _has_files(job)]
     directory = body["submitter"]["directory"]

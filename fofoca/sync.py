@@ -229,10 +229,6 @@ def _tree(source: Path) -> list[Path]:
 
 def _make_copy(agents: Agents, copy: Copy, known: SyncCache, progress: Progress | None) -> tuple[Copy, str]:
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
-    if agents.get_cluster_version().json()["active"] < 10:
-        raise ClientError(
-            "--sync needs cluster version 10. Until the upgrade is complete, use --upload and --artifact."
-        )
     root = Path(copy.directory)
     known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
     for attempts_left in reversed(range(ATTEMPTS_MAX)):  # A local program can change or delete a file meanwhile.

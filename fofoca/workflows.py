@@ -121,7 +121,7 @@ def rerun_body(
 ) -> RerunBody:
     """Return the body of a rerun request, with a new idempotency key."""
     body: RerunBody = {"failed": failed, "key": os.urandom(16).hex()}
-    if new_ids is not None:  # Agents before release 0.8 reject this field.
+    if new_ids is not None:
         body["new_ids"] = new_ids
     if memory_bytes is not None:
         body["memory_bytes"] = memory_bytes

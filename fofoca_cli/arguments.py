@@ -18,7 +18,6 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges, parse_job
 from scheduler.model.options import option_for_field
 from scheduler.model.ranges import Ranges
-from scheduler.model.released_reasons import is_unknown_field
 lazy from fofoca.transport.agents import Agents
 
 JOB_ID_MAX = 2**63 - 1
@@ -168,6 +167,4 @@ def with_option_names(problem: ApiProblem, known_options: set[str]) -> CommandEr
     option = option_for_field(name) or name.rpartition(".")[2].replace("_", "-")
     if option not in known_options or not text.startswith(name):
         return CommandError(text)
-    if is_unknown_field(text):
-        return CommandError(f"Cannot use --{option}, because the agent is older than this command. Upgrade the agent.")
     return CommandError(f"--{option}{text.removeprefix(name)}", field=f"--{option}{field.removeprefix(name)}")

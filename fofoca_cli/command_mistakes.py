@@ -96,10 +96,8 @@ def _needed_programs(command: Sequence[str], body: Mapping[str, Any]) -> list[st
 
 def _image_names(needed: Sequence[str]) -> list[str]:
     """Return the images that have all these programs, the largest first."""
-    agents = connect.agents()
     try:
-        can_search = agents.get_cluster_version().json()["active"] >= 10
-        images = agents.list_images(programs=",".join(needed)).json() if can_search else []
+        images = connect.agents().list_images(programs=",".join(needed)).json()
     except ApiProblem:  # The error is useful without a suggestion.
         return []
     named = (image for image in sorted(images, key=lambda image: -image["size_bytes"]) if image["name"])

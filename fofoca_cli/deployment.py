@@ -29,7 +29,6 @@ from node.base.plain_text import printable
 from node.operations.program import Memo, call, perform
 from node.operations.projects import ProjectBody, ProjectPlan, ProjectService
 from node.operations.services import AwaitJob, RunOnce
-from scheduler.model.cluster_version import VersionTooLow
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 
 
@@ -134,33 +133,6 @@ def deploy_project(
     deployments: Sequence[Deployment], *, plan: bool = False, recreated: Collection[str] = (), **fields: Any
 ) -> None:
     """Deploy services as one operation, or only print the plan. `fields` are further fields of `ProjectBody`."""
-    try:
-        _deploy_project(deployments, plan, recreated, fields)
-    except CommandError as error:
-        cause = error.__context__
-        while isinstance(cause, CommandError):
-            cause = cause.__context__
-        if not (isinstance(cause, ApiProblem) and _omit_newer_keys(deployments, cause)):
-            raise
-        _deploy_project(deployments, plan, recreated, fields)
-
-
-def _omit_newer_keys(deployments: Sequence[Deployment], problem: ApiProblem) -> bool:
-    """Remove the Compose keys that a cluster ignored before version 9, if it refuses them. Return whether any were."""
-    if problem.code != VersionTooLow.error_code:
-        return False
-    sections = [deployment.body.get("deploy", {}) for deployment in deployments]
-    keys = ("monitor_s", "failure_action", "pull")
-    removed = [section.pop(key) for section in sections for key in keys if key in section]
-    if removed:
-        warning = "`monitor`, `failure_action` and `pull_policy` have no effect until the upgrade is over"
-        print_warning(as_advice(warning))
-    return bool(removed)
-
-
-def _deploy_project(
-    deployments: Sequence[Deployment], plan: bool, recreated: Collection[str], fields: Mapping[str, Any]
-) -> None:
     first = deployments[0]
     given = deployments[0].context.params
     services = [

@@ -92,12 +92,11 @@ VERBS: dict[str, dict[str, str]] = {
     "secret": {"show": "inspection:secret"},
     "file": {"show": "inspection:file"},
     "node": {
-        "ls": "nodes:nodes", "show": "nodes:nodes", "rm": "cluster remove", "cordon": "control:cordon",
+        "ls": "nodes:nodes", "show": "nodes:nodes", "rm": "cluster:remove", "cordon": "control:cordon",
         "uncordon": "control:uncordon", "drain": "control:drain", "reserve": "settings:reserve",
         "members": "nodes:members", "sleep": "power:sleep", "wake": "power:wake", "reboot": "power:reboot",
         "power": "power:power",
     },
-    "cluster": {"enable-ha": "cluster protect"},
     "settings": {"ls": "settings show", "show": "settings show", "create": "settings set", "set": "settings set",
                  "rm": "settings remove"},
     "user": {"ls": "queue:usage"},
@@ -117,11 +116,10 @@ VERB_ALIASES = {
 
 _OF_JOBS = "cancel wait explain update hold release requeue rerun download cp queue history advise pause unpause rm"
 ALIASES = {
-    # The spellings of earlier releases.
+    # Short forms.
     **{verb: f"job {verb}" for verb in _OF_JOBS.split()},
     **{verb: f"node {verb}" for verb in ("cordon", "uncordon", "drain", "reserve", "members")},
-    "freeze": "job pause", "thaw": "job unpause", "job freeze": "job pause", "job thaw": "job unpause",
-    "usage": "user ls", "keys": "key", "files": "file",
+    "usage": "user ls",
     # The spellings of Docker, kubectl and Nomad.
     **{f"{noun}s": f"{noun} ls" for noun in ("job", "node", "service", "container", "image", "volume", "secret")},
     "ps": "job ls", "ls": "job ls", "inspect": "job show", "status": "job show", "stop": "job cancel",

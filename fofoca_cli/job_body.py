@@ -22,7 +22,6 @@ from fofoca_cli.options import environment
 from fofoca_cli.options.forms import read
 from fofoca_cli.options.job import DASHES, command_line_rows, parameter
 from fofoca_cli.support import connect
-from fofoca_cli.support.released_agents import send_with_sizing
 from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, with_gpus
@@ -124,13 +123,13 @@ def with_submitter(body: dict[str, Any], directory: Path, export: str | None = N
 def send[Response](request: Callable[[dict[str, Any]], Response], body: dict[str, Any]) -> Response:
     """Submit a job, a schedule or a workflow. If the node requires a copy of the directory, send that too."""
     try:
-        response = send_with_sizing(request, body)
+        response = request(body)
     except ApiProblem as problem:
-        if not submitter.can_amend(body, problem):
+        if not submitter.needs_directory(body, problem):
             raise
         with transfer_progress("uploading") as progress:
-            body = submitter.amended(connect.agents(), body, problem, print_warning, progress)
-        response = send_with_sizing(request, body)
+            body = submitter.amended(connect.agents(), body, print_warning, progress)
+        response = request(body)
     artifacts = (job.get("files", {}).get("artifacts", ()) for job in submitter.jobs_of(body))
     click.get_current_context().meta[SYNCED] = any(MANIFEST in paths for paths in artifacts)
     return response

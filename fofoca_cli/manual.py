@@ -72,19 +72,6 @@ JSON document, or one per line for `events`. Write CPU as `250m` or `1.5` (cores
 
 `run`, `exec` and `lab exec` return the exit code of the command that they ran. `run` returns 74 only if that code is 0.
 
-The manual shows tables as they appear on a terminal. In a pipe or a file, these columns have the headings that existing
-scripts expect:
-
-| command | on a terminal | redirected |
-|---|---|---|
-| `key ls` | `PRIMARY`, `OTHER KEYS` | `SEALS`, `OPENS TOO` |
-| `lab show` | `MEMBERS`, `GATEWAY` | `SEES`, `DOOR` |
-| `node ls --overcommit` | `RESOURCE`, `CAPACITY`, `LIMIT` | `OF`, `HAS`, `PERMITS` |
-| `node ls --overcommit` | `COMMITTED`, `CONFIDENCE` | `PROMISED`, `SURE` |
-| `sim run --overcommit` | `OVERLOADED`, `UNMET CPU` | `TOO LITTLE`, `NOT HAD` |
-| `sim size` | `INPUTS PASSED (OF 3)`, `METRIC` | `MEET THE TARGETS, OF 3 INPUTS`, `FIGURE` |
-| `sim what-if` | `OLD NODE`, `NEW NODE`, `RESTARTS` | `WAS ON`, `THEN ON`, `STARTS ANEW` |
-
 ## Options of a job
 
 `submit`, `run` and `service deploy` accept all of these options. `update` accepts the options that can be changed on an

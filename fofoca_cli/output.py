@@ -82,11 +82,6 @@ class Table[Item]:
         print_table(head, [[cell(item) for cell in self._columns.values()] for item in items])
 
 
-def heading(name: str, released: str) -> str:
-    """Return the heading of a renamed column: `name` on a terminal, and otherwise `released`, which scripts parse."""
-    return name if sys.stdout.isatty() else released
-
-
 def print_table(head: Sequence[str], rows: Iterable[Sequence[Any]]) -> None:
     """Print aligned columns, with numbers right-aligned.
 
@@ -238,8 +233,5 @@ def note_sleeping(response: ApiResponse[Any]) -> None:
 def print_warnings(response: WithWarnings) -> None:
     """Print the warnings in a job or service response."""
     for text in response.get("warnings", ()):
-        if text in TERMINAL.printed:
-            continue
-        # Agents keep this wording, because released Slurm commands parse it.
-        reworded = text.replace("it waits until ", "the job will stay pending until ", 1)
-        print_warning(relayed(reworded))
+        if text not in TERMINAL.printed:
+            print_warning(relayed(text))

@@ -15,7 +15,6 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import InvalidValue
 from node.base.plain_text import printable
 from scheduler.model.risk import Risk, RiskCode
-from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from sim.text_files import read_text
 
 DEFAULT_MEMORY_FIELDS = frozenset(DEFAULT_MEMORY.values())
@@ -93,24 +92,6 @@ def _refused_services(settings: Settings, tree: AccountTree) -> Iterator[Hazard]
     for name, fields in partitions.items():
         if fields.get("default") and fields.get("time_limit_max_s"):
             yield Hazard(f"a partition for services (the MaxTime of {name} refuses them. {advice})")
-
-
-def remove_inactive_fields(settings: Settings, cluster_version: int) -> list[Hazard]:
-    """Remove the fields that a cluster cannot store before its upgrade has finished, and return a note for each."""
-    hazards = []
-    tiers = {fields.get("tier", 0) for (kind, _), fields in settings.items() if kind == "partition"}
-    by_qos = settings.get(("preemption", "default"), {}).get("by_qos")
-    if by_qos and len(tiers) > 1 and FIELD_VERSIONS[KINDS["preemption"], "by_qos"] > cluster_version:
-        del settings["preemption", "default"]  # Without `by_qos`, the partitions would preempt each other.
-        hazards.append(Hazard("preemption by QOS (finish the upgrade, and repeat the import)"))
-    for (kind, name), fields in settings.items():
-        for field in list(fields):
-            if FIELD_VERSIONS.get((KINDS[kind], field), 0) > cluster_version:
-                value = fields.pop(field)
-                if value == getattr(KINDS[kind](), field):
-                    continue
-                hazards.append(Hazard(f"{field} of {kind}/{name} (finish the upgrade, and repeat the import)"))
-    return hazards
 
 
 def format_differences(skipped: Sequence[str]) -> Iterator[str]:

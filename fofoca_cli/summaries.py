@@ -33,7 +33,7 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
         return
     try:
         summary = agents.get_job_summary(job["id"]).json()
-    except ApiProblem as problem:  # The home node is unreachable, or has an earlier release.
+    except ApiProblem as problem:  # The home node is unreachable.
         yield f"usage is not available (status {problem.status})"
         return
     if running := summary["running"]:

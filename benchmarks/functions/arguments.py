@@ -1,6 +1,6 @@
 """Compare the round trip of a warm call that has a new argument with Dask's.
 
-    fofoca lab up --nodes 3 && fofoca cluster protect
+    fofoca lab up --nodes 3 && fofoca cluster enable-ha
     fofoca lab exec n1 -- python benchmarks/functions/arguments.py
 
 Requires "dask[distributed]". Set FOFOCA_API and FOFOCA_TOKEN to measure a remote user. Each system has one worker with

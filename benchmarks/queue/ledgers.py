@@ -2,7 +2,7 @@
 
     python benchmarks/queue/ledgers.py [--jobs 1000] [--connections 32] [--json]
 
-Three nodes share this machine's disk. The etcd measurements are taken in the same lab after `fofoca cluster protect`,
+Three nodes share this machine's disk. The etcd measurements are taken in the same lab after `fofoca cluster enable-ha`,
 so background load affects both equally.
 
 - "lone" is one client that waits for each response. "several" is many connections, each with one request in flight.
@@ -42,7 +42,7 @@ def main() -> None:
     os.environ["FOFOCA_LAB_HA"] = "0"  # The second measurement enables it.
     with lab(3, 16, "process") as client:
         rows = {"local": measure(client, options.jobs, options.connections)}
-        subprocess.run([command(), "cluster", "protect"], check=True, stdout=subprocess.DEVNULL)
+        subprocess.run([command(), "cluster", "enable-ha"], check=True, stdout=subprocess.DEVNULL)
         while not _is_protected():
             time.sleep(0.5)
         rows["protected"] = measure(client, options.jobs, options.connections)

@@ -2,7 +2,6 @@
 
 import atexit
 import concurrent.futures
-import math
 import os
 import re
 import sys
@@ -301,9 +300,7 @@ class Executor(concurrent.futures.Executor):
         """Return the items of one argument of a map, in a form that the client can hold until it pickles them."""
         if isinstance(items, map_plan.HELD_ITERABLES):
             return items
-        items = map_plan.stable_items(items, references)
-        has_many_uploads = self._warm is not None or self._jobs.has_subsets
-        return map_plan.storing_large(items, references) if has_many_uploads else items
+        return map_plan.storing_large(map_plan.stable_items(items, references), references)
 
     def map_futures[Value](self, fn: Callable[..., Value], *iterables: Iterable[Any]) -> list[Future[Value]]:
         """Submit a call for each item, and return their futures."""
@@ -324,7 +321,7 @@ class Executor(concurrent.futures.Executor):
         size = min(size, len(calls))
         inline_bytes_max = -1.0
         if self._warm is None:
-            inline_bytes_max = map_plan.ARCHIVE_BYTES_MAX if self._jobs.has_subsets else math.inf
+            inline_bytes_max = map_plan.ARCHIVE_BYTES_MAX
             size = 1 if any(map(self._arguments.get, PER_TASK_OPTIONS)) else size
             size = self._jobs.permitted_size(size, shares_state=shares_state)
         needs = dict[Future[Any], int]()

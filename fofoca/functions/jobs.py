@@ -16,7 +16,7 @@ from weakref import WeakValueDictionary
 from fofoca import environments
 from fofoca.archives import Archive, pack_bytes
 from fofoca.client import Client, Job
-from fofoca.errors import ApiProblem, InvalidArgument, InvalidRequest, UnsafeCall
+from fofoca.errors import InvalidArgument, InvalidRequest, UnsafeCall
 from fofoca.files import upload_archive
 from fofoca.functions import payload, pickling, sources
 from fofoca.functions.directory_copy import DirectoryCopy
@@ -45,15 +45,13 @@ from fofoca.operations import warn_caller
 from fofoca.requirements import Requirements
 from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
-from fofoca.warning_kinds import as_advice, as_delay
+from fofoca.warning_kinds import as_advice
 
 CPU_MILLI_DEFAULT = 1_000
 MEMORY_BYTES_DEFAULT = 256 << 20
 UPLOADS_MAX = 64
 RETRIES_MAX = 1_000
 BACKOFF_S_DEFAULT = 1.0
-SPARE_ATTEMPTS_MAX = 8
-"""Below cluster version 10, a batch with a failed call uses up all its attempts, so it gets only this many."""
 CONTINUATION_DELAY_S = 0.01
 START_WINDOW_S_MIN = 20.0
 """The least time that a batch's task requests in addition to that of one call."""
@@ -282,14 +280,10 @@ class Jobs:
     def permitted_size(self, size: int, *, shares_state: bool) -> int:
         """Return the number of calls, up to `size`, for which a task can have enough time or enough attempts."""
         limit_s = self._requested.get("time_limit_s") or 0
-        size_max = max(1, self._attempts_max // (self.retries + 1)) if limit_s else size
+        size_max = max(1, (RETRIES_MAX + 1) // (self.retries + 1)) if limit_s else size
         if size <= size_max or (shares_state and self._task_limit_s(size) > size * limit_s):
             return size
         return size_max
-
-    @property
-    def _attempts_max(self) -> int:
-        return RETRIES_MAX + 1 if self.has_subsets else max(SPARE_ATTEMPTS_MAX, self.retries + 1)
 
     def _task_limit_s(self, calls: int) -> float:
         """Return the time for a task's start and this many calls, or for fewer if the cluster would object."""
@@ -302,12 +296,6 @@ class Jobs:
             calls //= 2
         return limit_s
 
-    @cached_property
-    def has_subsets(self) -> bool:
-        """Whether the cluster has version 10, which added `files.subsets`, `resume_reruns` and `retry_exit_code`."""
-        version = self.run(self.operations.cluster.call(API.get_cluster_version())).json()
-        return bool(version["active"] >= 10)
-
     def batch_fields(self, size: int, *, shares_state: bool) -> dict[str, Any]:
         """Return the fields of a job whose workers apply the time limit and the retries to each of `size` calls.
 
@@ -318,10 +306,10 @@ class Jobs:
         if size == 1:
             return {}
         files = {"resume": True} if limit_s or self.retries else {}
-        if self.has_subsets and not self.returned_files:  # A failed call's files cannot be told from the others.
+        if not self.returned_files:  # A failed call's files cannot be told from the others.
             files = {"resume": True, "resume_reruns": True}
         life: dict[str, float] = {}
-        if self.has_subsets and (limit_s or self.retries):
+        if limit_s or self.retries:
             life["retry_exit_code"] = layout.UNFINISHED
         if not limit_s:
             return {"env": {layout.CALL_LIMITS: f"0 {self.retries}"}, "files": files, "life": life}
@@ -331,7 +319,7 @@ class Jobs:
         return {
             "env": {layout.CALL_LIMITS: f"{limit_s} {self.retries} {backoff_s} {total_s} {shares_state:d}"},
             "time_limit_s": total_s,
-            "retries": min(size * (self.retries + 1), self._attempts_max) - 1,
+            "retries": min(size * (self.retries + 1) - 1, RETRIES_MAX),
             "life": life,
             "files": files,
         }
@@ -358,7 +346,7 @@ class Jobs:
     def submit(self, work: Work, tasks: list[TaskFiles], fields: Mapping[str, Any]) -> Job:
         """Submit a job that runs calls and stores their results. `tasks` is in the order of the indices."""
         body = merged({"name": work.name, "argv": self.command(), **self._body}, fields)
-        common, subsets = _divide(tasks, has_subsets=len(tasks) > 1 and self.has_subsets)
+        common, subsets = _divide(tasks)
         code = [work.code.digest] if work.code.files else []
         digests = [*self._common_uploads, *code, self._runtime, *common["uploads"]]
         if self._directory is not None:
@@ -393,17 +381,7 @@ class Jobs:
         digests = [*self._common_uploads, *(self.objects.upload_of(blob).digest for blob in included), self._runtime]
         files = {"uploads": digests, "artifacts": [f"{layout.SAVED}/*"]}
         body = merged({"name": "python-worker", "argv": self.command(), **self._body}, {"files": files})
-        try:
-            job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
-        except ApiProblem as problem:
-            if problem.code != "version-too-low" and problem.document.get("field") != "queueing.worker_pool":
-                raise
-            warn_caller(
-                as_delay(
-                    "Warm workers do not yield to waiting jobs until the cluster has been upgraded to release 0.6."
-                )
-            )
-            job_id = self.run(self.operations.submit_body(body))
+        job_id = self.run(self.operations.submit_body(merged(body, {"queueing": {"worker_pool": self._pool_name}})))
         return self.client.job(job_id), included
 
     def watch_batches(self, job: Job, calls: Mapping[int, Call]) -> None:
@@ -411,7 +389,7 @@ class Jobs:
         self.watcher.watch(job.id, receivers)
 
 
-def _divide(tasks: list[TaskFiles], *, has_subsets: bool) -> tuple[dict[str, Any], list[dict[str, Any]]]:
+def _divide(tasks: list[TaskFiles]) -> tuple[dict[str, Any], list[dict[str, Any]]]:
     """Return the `uploads` and `inputs` that all tasks receive, and the `subsets` with the others."""
     by_task: list[dict[int | str, None]] = []
     for task in tasks:
@@ -419,7 +397,7 @@ def _divide(tasks: list[TaskFiles], *, has_subsets: bool) -> tuple[dict[str, Any
         job_ids = (origin for origin in origins if isinstance(origin, int))
         by_task.append(dict.fromkeys([*job_ids, *(upload.digest for upload in task.uploads)]))
     uses = Counter(item for items in by_task for item in items)
-    common = {item: None for item, count in uses.items() if count == len(tasks) or not has_subsets}
+    common = {item: None for item, count in uses.items() if count == len(tasks)}
 
     subsets = []
     for own, group in groupby(range(len(tasks)), lambda index: [item for item in by_task[index] if item not in common]):

@@ -9,7 +9,7 @@ from fofoca.errors import ResultLost
 from fofoca.functions.driver import event, graph, wait_until
 from fofoca.functions.jobs import Inputs, Jobs, TaskFiles
 from fofoca.functions.machine.job_queue import can_resolve, resolve
-from fofoca.functions.machine.model import Call, Need, Source, Work
+from fofoca.functions.machine.model import Call, Need, Work
 from fofoca.functions.map_plan import archive_ranges
 from fofoca.functions.payload import MapShape, batches_archive
 
@@ -30,9 +30,9 @@ def submit_batches(
                 graph.hurry(call.needs)
         # Checking all batches at each event would slow down the submission of their inputs.
         for call in (call for call in calls if call.needs):
-            wait_until(partial(_inputs_of, [call], has_subsets=True))
+            wait_until(partial(_inputs_of, [call]))
         while True:
-            inputs = wait_until(partial(_inputs_of, calls, has_subsets=jobs.has_subsets))
+            inputs = wait_until(partial(_inputs_of, calls))
             assert inputs is not None
             if all(call.is_finished for call in calls):
                 return None
@@ -55,13 +55,13 @@ def submit_batches(
     return job
 
 
-def _inputs_of(calls: list[Call], *, has_subsets: bool) -> list[Inputs | None] | None:
+def _inputs_of(calls: list[Call]) -> list[Inputs | None] | None:
     """Return each batch's inputs once the job can have them. Those of a batch with a failed input are None."""
     live = [call for call in calls if graph.check_inputs(call)]
     awaited = [call.awaited for call in live]
     shared = set.intersection(*awaited) if awaited else set()
     own_count = sum(len(values - shared) for values in awaited)
-    if own_count > (DEPENDENCIES_MAX if has_subsets else 0) or not all(can_resolve(call.needs) for call in live):
+    if own_count > DEPENDENCIES_MAX or not all(can_resolve(call.needs) for call in live):
         return None
     return [None if call.is_finished else resolve(call.needs) for call in calls]
 
@@ -73,13 +73,11 @@ def _upload(jobs: Jobs, batches: dict[Call, tuple[Work, int]], inputs: list[Inpu
     """
     works = [work for work, _ in batches.values()]
     tasks = []
-    uploads: dict[Source, None] = {}
     for (call, (work, need_count)), own in zip(batches.items(), inputs, strict=True):
-        uploads = {} if jobs.has_subsets else uploads
-        uploads |= dict.fromkeys(jobs.store(work.blobs, work.code))
+        uploads = dict.fromkeys(jobs.store(work.blobs, work.code))
         needs: list[Need] = [_FAILED_INPUT] * need_count if own is None else jobs.provide(own, uploads)
         tasks.append(TaskFiles([call], uploads, needs))
-    for indices in archive_ranges(works) if jobs.has_subsets else [range(len(works))]:
+    for indices in archive_ranges(works):
         header = pickle.dumps((indices[0], [(tasks[index].calls[0].end, tasks[index].needs) for index in indices]))
         archive = batches_archive([header, works[0].sections[0], *(works[index].sections[1] for index in indices)])
         source = jobs.upload_argument(archive)

@@ -94,9 +94,8 @@ class Session:
         opened = jobs.run(self._cluster.call(API.exec_job(job.id, body)))
         self._id = opened.json()["session"]
         self._output = SessionOutput(self._id)
-        identity = _identity(jobs)
-        address = self._address(task) if identity else ""
-        self._write([encode_message((address, identity))])
+        address = self._address(task)
+        self._write([encode_message((address, _identity(jobs)))])
         port, self.time_limit_s = read_message(self._read)
         self._peer = (address, port) if port else None
 
@@ -366,12 +365,9 @@ class Session:
 
 
 def _identity(jobs: Jobs) -> str:
-    """Return the certificate and key with which workers authenticate each other, or "" if there are none."""
+    """Return the certificate and key with which workers authenticate each other."""
     cluster = min(jobs.client.urls)
     if cluster not in _identities:
-        try:
-            pem = jobs.run(jobs.operations.cluster.call(API.create_peer_certificate())).json()["pem"]
-        except NotFound:  # The agent has release 0.9 or older, so results pass through exec sessions.
-            return ""
+        pem = jobs.run(jobs.operations.cluster.call(API.create_peer_certificate())).json()["pem"]
         _identities.setdefault(cluster, pem)  # Another thread may have been faster.
     return _identities[cluster]

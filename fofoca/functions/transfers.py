@@ -132,7 +132,7 @@ class WorkerFiles(NamedTuple):
             self.cluster.agents().post_bytes(API.write_session_input(session, offset=offset, ended=1), b"")
 
     def receive(self, name: str, source: SourceBody, via: AgentAddress | None) -> None:
-        """Make a node copy an archive to the worker. Agents before release 0.9 lack this route."""
+        """Make a node copy an archive to the worker."""
         with self._writer(name) as session:
             request = API.feed_session(session, source)
             agents = self.cluster.agents(via) if via else self.cluster.agents()

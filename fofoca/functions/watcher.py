@@ -201,7 +201,7 @@ class Watcher:
             return crash
         source = self.sources.new(digest=task.artifacts, size_bytes=len(records) + large_bytes)
         source.job_id = _input_id(job, task)
-        artifacts = job.raw["asked"].get("artifacts", ["unknown"])  # Agents before release 0.9 do not list them.
+        artifacts = job.raw["asked"].get("artifacts", ())
         source.is_disposable = all(path.startswith(layout.RESULT) for path in artifacts)
         outcomes, is_complete = decode_results(records, lambda member: (source, member))
         outcomes = [outcome._replace(content=outcome.content._replace(source=source)) for outcome in outcomes]

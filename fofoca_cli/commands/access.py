@@ -31,7 +31,7 @@ DEFAULT_KEY_FILE = Path("/etc/fofoca/cluster.key")
 
 def _print_keys(response: KeysDocument) -> None:
     nodes = response["nodes"]
-    head = ["NODE", output.heading("PRIMARY", "SEALS"), output.heading("OTHER KEYS", "OPENS TOO"), "NOTE"]
+    head = ["NODE", "PRIMARY", "OTHER KEYS", "NOTE"]
     output.print_table(head, [[node["name"], node["seals"], " ".join(node["ids"][1:]), node["why"]] for node in nodes])
 
 

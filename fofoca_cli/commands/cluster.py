@@ -163,7 +163,7 @@ def _print_manual_steps(hosts: int, alone: bool) -> None:
     click.echo(f"    fofoca cluster invite --hosts {hosts}")
 
 
-@cluster.command("remove", short_help="Remove hosts that are permanently gone.")
+@click.command("rm", short_help="Remove hosts that are permanently gone.")
 @click.argument("names", nargs=-1, required=True, type=NODE, metavar="NODE...")
 @connect.connection_options
 def remove(names: tuple[str, ...]) -> None:

@@ -8,8 +8,6 @@ import click
 
 from fofoca_cli import output
 from fofoca_cli.support import connect
-from fofoca_cli.support.exit_codes import CommandError
-from node.base.errors import ApiProblem
 lazy from fofoca_cli.commands import lab
 
 
@@ -24,14 +22,7 @@ def console() -> None:
     if connect.lab_runtime():
         click.get_current_context().invoke(lab.console, name=None)
         return
-    try:
-        link = connect.agents().post_console_link().json()
-    except ApiProblem as problem:
-        if problem.status != 404:
-            raise
-        raise CommandError(
-            "Cannot create a login link: the node needs release 0.8. Open /console/ at its address, and enter a token."
-        ) from None
+    link = connect.agents().post_console_link().json()
     # No browser is started, because other users could read the code in its command line.
     print(link["url"], flush=True)
     validity = output.duration(link["valid_s"])

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from fofoca.documents import DrainBody, JobAction, JobSummaryDocument, NodeAction, NodeDocument
+from fofoca.documents import JobAction, JobSummaryDocument, NodeAction, NodeDocument
 from fofoca.errors import NotFound
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
@@ -198,10 +198,7 @@ def drain(names: tuple[str, ...], deadline: str | None, wait: bool, move_volumes
     agents = connect.agents()
     deadline_s = None if deadline is None else parse_duration(deadline, "deadline")
     if move_volumes:
-        body: DrainBody = {"nodes": names, "deadline_s": deadline_s}
-        if reason:  # Agents before release 0.8 reject this field.
-            body["reason"] = reason
-        operate(API.drain_nodes(body))
+        operate(API.drain_nodes({"nodes": names, "deadline_s": deadline_s, "reason": reason or ""}))
     else:
         if len(names) > 1:
             with suppress(NotFound):  # Agents of release 0.10 lack this route.

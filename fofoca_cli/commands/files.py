@@ -8,7 +8,7 @@ import click
 
 from fofoca import files as transfers
 from fofoca.archives import NEVER_UNIX_S
-from fofoca.documents import FileDocument, NamedJobsDocument, RerunBody
+from fofoca.documents import FileDocument
 from fofoca.errors import IncompleteResults
 from fofoca.warning_kinds import as_advice
 from fofoca.workflows import rerun_body
@@ -22,7 +22,6 @@ from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.risk_prompt import print_warning
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
-from scheduler.model import released_reasons
 from scheduler.model.options import OPTIONS
 lazy from fofoca.sync import copy_again
 
@@ -102,7 +101,7 @@ def rerun(
         body["uploads"] = uploads
         click.get_current_context().meta[job_body.SYNCED] = True
     with job_body.errors_with_option_names() if changes else nullcontext():
-        accepted = _request_rerun(job, body)
+        accepted = connect.agents().rerun_job(job, body).json()
     output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
@@ -128,18 +127,6 @@ def _current_files(job_id: int) -> dict[str, list[str]]:
         print_warning(as_advice("each task keeps its row. To use an edited table, submit the sweep again"))
     with transfer_progress("uploading") as progress:
         return copy_again(agents, manifest, print_warning, progress)
-
-
-def _request_rerun(job: int, body: RerunBody) -> NamedJobsDocument:
-    try:
-        return connect.agents().rerun_job(job, body).json()
-    except ApiProblem as problem:
-        if not released_reasons.is_unknown_field(str(problem)):
-            raise
-        raise CommandError(
-            f"Cannot rerun job {job} with these options: this agent or the job's home node is older than release 0.8. "
-            "Upgrade it, or use no option other than --failed."
-        ) from None
 
 
 def _expiry(file: FileDocument) -> str:

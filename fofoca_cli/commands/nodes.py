@@ -249,13 +249,13 @@ def print_overcommit(nodes: list[NodeDocument]) -> None:
     """
     head = [
         "NODE",
-        output.heading("RESOURCE", "OF"),
-        output.heading("CAPACITY", "HAS"),
-        output.heading("LIMIT", "PERMITS"),
-        output.heading("COMMITTED", "PROMISED"),
+        "RESOURCE",
+        "CAPACITY",
+        "LIMIT",
+        "COMMITTED",
         "USED",
         "PEAK",
-        output.heading("CONFIDENCE", "SURE"),
+        "CONFIDENCE",
         "WAITING",
     ]
     shows_headroom = sys.stdout.isatty()  # Scripts parse the columns of redirected output.

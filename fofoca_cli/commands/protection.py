@@ -26,7 +26,7 @@ ATTEMPTS = 3
 RETRY_INTERVAL_S = 2.0
 
 
-@click.command("protect", short_help="Make the cluster highly available.")
+@click.command("enable-ha", short_help="Make the cluster highly available.")
 @click.argument("hosts", nargs=-1, type=NODE, metavar="[HOST]...")
 @click.option("--off", is_flag=True, help="Turn replication off, so that each host stores only its own jobs.")
 @output.json_option(lambda status: click.echo(short_summary(status)))

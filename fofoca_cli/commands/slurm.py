@@ -20,7 +20,6 @@ lazy from fofoca_cli.slurm_import import (
     format_differences,
     import_risks,
     import_warnings,
-    remove_inactive_fields,
     site_settings,
 )
 lazy from fofoca_cli.support.risk_prompt import TERMINAL
@@ -85,7 +84,6 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     agents = connect.agents()
     tree = AccountTree(agents.list_settings().json())
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())
-    skipped += remove_inactive_fields(settings, agents.get_cluster_version().json()["active"])
     changes = list(settings_writer.changes(settings, tree.settings))
     for line in (*format_differences(skipped), *import_warnings(settings)):
         print(printable(line), file=sys.stderr)

@@ -118,12 +118,6 @@ def _refuse_container_roots(names: tuple[str, ...], owner: str | None) -> None:
             )
 
 
-def _ignore_image(_context: click.Context, _option: click.Parameter, image: str | None) -> None:
-    if image:
-        print_warning(as_advice("--image has no effect, because the agent transfers the files itself."))
-
-
-IMAGE = click.option("--image", hidden=True, expose_value=False, callback=_ignore_image, help="Has no effect.")
 OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (operators only).")
 
 
@@ -137,7 +131,6 @@ OWNER = click.option("--owner", metavar="NAME", help="Owner of the volume (opera
     type=click.Path(dir_okay=False, allow_dash=True, path_type=Path),
     help="Write to FILE instead of standard output. An existing file is replaced only if the export succeeds.",
 )
-@IMAGE
 @OWNER
 @connect.connection_options
 def export(name: str, file: Path | None, owner: str | None) -> None:
@@ -175,7 +168,6 @@ def create(name: str, node: str, owner: str | None) -> None:
 
 @volume.command("import", short_help="Import a tar archive into a volume.")
 @click.argument("name")
-@IMAGE
 @click.option(
     "--overwrite", is_flag=True, help="Import into a volume that has files, and replace those of the same name."
 )

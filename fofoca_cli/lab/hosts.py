@@ -104,10 +104,8 @@ def renew_power_switch() -> None:
     """Replace a power switch of release 0.10, whose modules no longer exist. Raises LabFailure."""
     program = layout.power_program("on")
     if program.exists() and "node.lab.power_switch" in program.read_text():
-        pids = cleanup.host_process_pids()
-        cleanup.terminate(
-            {pid for pid in pids if b"node.lab.power_switch" in cleanup.command_line(pid)}, STOP_TIMEOUT_S
-        )
+        pids = {pid for pid in cleanup.node_pids() if b"node.lab.power_switch" in cleanup.command_line(pid)}
+        cleanup.terminate(pids, STOP_TIMEOUT_S)
         _power_socket().unlink(missing_ok=True)
         start_power_switch()
 

@@ -10,7 +10,6 @@ from fofoca_cli.sim.description import Description
 from scheduler.model.settings import Partition
 from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
-from sim.replay.nodes import labels_of
 
 NO_BACKFILL = "schedulertype=sched/builtin (scheduling without backfill)"
 """The directive as the import lists it."""
@@ -39,7 +38,7 @@ def _with_fcfs(side: Description) -> Description:
 def _partitions_share_nodes(side: Description) -> bool:
     partitions = [setting for _, setting in side.settings if isinstance(setting, Partition)]
     for spec in side.nodes.specs:
-        labels = {NODE: spec.name, **labels_of(spec)}
+        labels = {NODE: spec.name, **dict(spec.labels)}
         memberships = {not first_unmet(partition.constraints, labels) for partition in partitions}
         if len(memberships) > 1:
             return False

@@ -22,7 +22,6 @@ from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
 from sim.purchase.offers import Offer
-from sim.replay.nodes import labels_of
 from sim.text_files import read_text
 from sim.traces.batch import NO_RULES
 from sim.traces.batch_trace import BatchTrace
@@ -124,7 +123,7 @@ def _is_cluster_file(description: Description) -> bool:
 def _with_inherited_rules(after: Description, before: Description) -> Description:
     """Give a cluster file, which cannot contain settings, those of a slurm.conf or a snapshot."""
     settings = dict(before.settings)
-    labels = [{NODE: spec.name, **labels_of(spec)} for spec in before.nodes.specs]
+    labels = [{NODE: spec.name, **dict(spec.labels)} for spec in before.nodes.specs]
     for name, setting in before.settings:
         if isinstance(setting, Partition) and not any(first_unmet(setting.constraints, node) for node in labels):
             settings[name] = replace(setting, constraints=())

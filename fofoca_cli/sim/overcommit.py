@@ -36,8 +36,8 @@ DAY_S = 86_400.0
 FIGURES: dict[str, Callable[[OvercommitResult], str]] = {
     "PERMITTED": lambda result: str(result.ratios),
     "USABLE CPU": lambda result: f"{result.cpu_committed:.2f}",
-    output.heading("OVERLOADED", "TOO LITTLE"): lambda result: f"{result.cpu_over:.3%}",
-    output.heading("UNMET CPU", "NOT HAD"): lambda result: f"{result.cpu_short:.3%}",
+    "OVERLOADED": lambda result: f"{result.cpu_over:.3%}",
+    "UNMET CPU": lambda result: f"{result.cpu_short:.3%}",
     "MEMORY": lambda result: f"{result.memory_committed:.2f}",
     "KILLED": lambda result: str(result.oom_kills),
     "EVICTED": lambda result: str(result.evicted),

@@ -442,9 +442,6 @@ def _print(
     sizing: Sizing, types: Sequence[NodeType], targets: Sequence[Target], resamples: int, verdict: Verdict
 ) -> None:
     priced = any(node_type.price for node_type in types)
-    answers_first = sys.stdout.isatty()  # Scripts rely on the released order.
-    if not answers_first:
-        _print_trials(sizing.trials, types, resamples)
     price = f", {sizing.price:.12g} in total" if priced else ""
     fleet = _format_fleet(types, sizing.best.counts)
     share = f"{sizing.best.share:.0%}"
@@ -457,7 +454,7 @@ def _print(
         print("\n" + verdict._replace(caveats=()).text)
     print("\n" + " ".join([answer, *verdict.caveats, "Results on the trace:"]))
     output.print_table(
-        [output.heading("METRIC", "FIGURE"), "VALUE"],
+        ["METRIC", "VALUE"],
         [[name, _format_metric(value)] for name, value in sizing.best.figures.items()],
     )
     for trial in sizing.missed:
@@ -466,9 +463,8 @@ def _print(
             f"\nA larger size misses the targets: {_format_fleet(types, trial.counts)} meets them for "
             f"{trial.share:.0%} of the inputs. On the trace: {values}"
         )
-    if answers_first:
-        print()
-        _print_trials(sizing.trials, types, resamples)
+    print()
+    _print_trials(sizing.trials, types, resamples)
 
 
 def _format_metric(value: float) -> str:
@@ -488,5 +484,5 @@ def _print_trials(trials: Sequence[Trial], types: Sequence[NodeType], resamples:
         for trial in sorted(trials, key=lambda candidate: candidate.counts)
         if trial.figures or len(types) == 1  # Mixes that cannot run every job were not replayed.
     ]
-    passed = output.heading(f"INPUTS PASSED (OF {resamples + 1})", f"MEET THE TARGETS, OF {resamples + 1} INPUTS")
+    passed = f"INPUTS PASSED (OF {resamples + 1})"
     output.print_table(["NODES", passed], rows)

@@ -222,8 +222,6 @@ def _batch(trace: str, options: _Options) -> _Plan:
         future = futures[run["policy"], run["processors"], run.get("overcommit", "")]
         figures = batch_figures(future.with_workload(trials.get(run["input"]))._replace(clairvoyant=run["clairvoyant"]))
         figures = {"physical_utilisation": figures["utilisation"], **figures} if ratios else figures
-        if future.ignores_contention:
-            figures = {**figures, "is_optimistic": True}
         return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures
 
     files = options.mapping, options.cluster, options.settings, *included_files(options.cluster)
@@ -255,8 +253,7 @@ def _overcommitted(
         clusters = _scaled_clusters(study.proposed.batch_nodes(), percentages, description.findings)
         for (policy, scenario), (share, cluster) in product(scenarios.items(), clusters.items()):
             future = scenario._replace(cluster=cluster, config=config)
-            if future.ignores_contention:
-                description.findings.assume(future.overcommit_assumption)
+            future.require_contention()
             futures[policy, description.batch_nodes().scaled(share).processors, ratio] = future
     return futures
 

@@ -54,7 +54,6 @@ SOON_S = 10.0
     "--node-type", "types", multiple=True, metavar="NAME:cpu=64,memory=256G", help="Define a node type for --add."
 )
 @click.option("--cluster", metavar="CLUSTER.toml", help="Cluster file that defines node types for --add.")
-@click.option("--ratio", "ratios", multiple=True, metavar="cpu=1.5|memory=2", hidden=True, help="See --overcommit.")
 @click.option("--job", "job_files", multiple=True, metavar="FILE",
     help="Also submit the jobs in FILE: one job or a list, in the JSON format of POST /v1/jobs.")  # fmt: skip
 @click.option("--owner", default="what-if", show_default=True, metavar="USER", help="Owner of the jobs in --job.")
@@ -72,7 +71,6 @@ def what_if(
     until: str | None,
     types: tuple[str, ...],
     cluster: str | None,
-    ratios: tuple[str, ...],
     job_files: tuple[str, ...],
     owner: str,
     horizon: str,
@@ -96,7 +94,7 @@ def what_if(
     snapshot = read_live(file) if file else snapshot_client.fetch_snapshot()
     study = begin_study(describe_live(snapshot, Findings(file or "live cluster")), changes)
     study.require_fixed_ratios()
-    planned = _forecast_changes(study, drains, _ratios(ratios))
+    planned = _forecast_changes(study, drains)
     planned = dataclasses.replace(
         planned,
         add=tuple(_addition(text, snapshot, cluster, node_types) for text in changes.get("add", ())),
@@ -119,7 +117,7 @@ def what_if(
         metadata = {"assumed": assumed, "horizon_s": horizon_s, "history": past and past.document}
         output.print_json({**document(snapshot, comparison), **metadata})
     else:
-        phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *ratios, *job_files]
+        phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *job_files]
         print(_headline(phrases, comparison.then, horizon_s, past))
         _print(snapshot, comparison, horizon_s)
         if past is not None:
@@ -142,7 +140,7 @@ def _check_options(
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
 
 
-def _forecast_changes(study: Study, drains: Sequence[str], ratios: dict[str, float]) -> ForecastChanges:
+def _forecast_changes(study: Study, drains: Sequence[str]) -> ForecastChanges:
     """Convert the changes to existing nodes and to the rules."""
     drain_after_s = {}
     for drain in drains:
@@ -153,28 +151,12 @@ def _forecast_changes(study: Study, drains: Sequence[str], ratios: dict[str, flo
     return ForecastChanges(
         drain=drain_after_s,
         remove=parse_nodes(study.changes.get("remove", ())),
-        cpu_ratio=ratios.get("cpu", proposed.ratio_changes.cpu_ratio),
-        memory_ratio=ratios.get("memory", proposed.ratio_changes.memory_ratio),
+        cpu_ratio=proposed.ratio_changes.cpu_ratio,
+        memory_ratio=proposed.ratio_changes.memory_ratio,
         placement=study.changes.get("placement", ""),
         settings={name: value for name, value in proposed.settings if name in proposed.edited},
         config={name: value for name, value in config.items() if value != getattr(study.recorded.config, name)},
     )
-
-
-def _ratios(texts: tuple[str, ...]) -> dict[str, float]:
-    by_resource: dict[str, float] = {}
-    if texts:
-        for text in ",".join(texts).split(","):
-            name, _, value = text.partition("=")
-            try:
-                by_resource[name] = float(value)
-            except ValueError:
-                by_resource[name] = -1.0
-            if name not in ("cpu", "memory") or by_resource[name] <= 0:
-                raise CommandError(
-                    f"--ratio: {text!r} is not valid. Use cpu=NUMBER or memory=NUMBER, such as memory=2."
-                )
-    return by_resource
 
 
 def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
@@ -270,8 +252,7 @@ def _print_moved(forecast: Future, horizon_s: float) -> None:
             else:
                 restart = _not_started(forecast, horizon_s)
             rows.append([move.task, move.name, move.owner, move.was, move.now or "-", restart])
-        renamed = (("OLD NODE", "WAS ON"), ("NEW NODE", "THEN ON"), ("RESTARTS", "STARTS ANEW"))
-        _table(["TASK", "NAME", "OWNER", *(output.heading(*names) for names in renamed)], rows)
+        _table(["TASK", "NAME", "OWNER", "OLD NODE", "NEW NODE", "RESTARTS"], rows)
 
 
 def _print_waits(comparison: Comparison, horizon_s: float) -> None:

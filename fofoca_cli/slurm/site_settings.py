@@ -1,12 +1,11 @@
 """The cluster settings that change how the Slurm commands behave."""
 
 from collections.abc import Callable
-from functools import cached_property, partial
+from functools import cached_property
 from typing import Any, cast
 
 from fofoca.documents import PartitionDocument
 from fofoca.routes import DocumentApi
-from fofoca_cli.support.released_agents import send_with_sizing
 
 DEFAULT_PARTITION = "all"
 """The partition name that is shown when no partition is configured."""
@@ -24,7 +23,7 @@ class Site(DocumentApi):
         self._send_request = send_request
 
     def request(self, method: str, path: str, body: Any = None) -> object:
-        return send_with_sizing(partial(self._send_request, method, path), body)
+        return self._send_request(method, path, body)
 
     @cached_property
     def partitions(self) -> list[PartitionDocument]:

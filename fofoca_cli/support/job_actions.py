@@ -23,22 +23,9 @@ def change_jobs(send: Send, action: Action, selectors: Sequence[str], *, reruns:
         return
     for first in range(0, len(selectors), JOBS_PER_REQUEST):
         jobs = list(selectors[first : first + JOBS_PER_REQUEST])
-        try:
-            results = send(API.change_jobs({"action": action, "jobs": jobs, "reruns": reruns}))
-        except ApiProblem as problem:
-            if problem.status != 404 and problem.code != "version-too-low":
-                raise
-            # Before cluster version 7 there is no such route, and no rerun continues a job.
-            yield from (_change_one(send, action, selector) for selector in jobs)
-            continue
-        for result in results:
+        for result in send(API.change_jobs({"action": action, "jobs": jobs, "reruns": reruns})):
             failure = result.get("problem")
-            if failure is None:
-                yield result["state"]
-            elif failure["code"] == "version-too-low":  # The new version has not reached the job's home node yet.
-                yield _change_one(send, action, result["job"])
-            else:
-                yield ApiProblem(failure["status"], failure)
+            yield result["state"] if failure is None else ApiProblem(failure["status"], failure)
 
 
 def _change_one(send: Send, action: Action, selector: str) -> JobResult:

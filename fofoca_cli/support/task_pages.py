@@ -18,7 +18,7 @@ def fetch_full_job(agents: Agents, selector: int | str) -> JobDocument:
 def fetch_all_ranks(agents: Agents, selector: int | str) -> JobDocument:
     """Return a job with all of its selected tasks, including every member in an array of gangs."""
     job = fetch_full_job(agents, selector)
-    if is_gang_array(job):  # Older agents reject `ranks`, and have no such jobs.
+    if is_gang_array(job):
         job["tasks"] = list(tasks_from(0, lambda first: agents.get_job(selector, first=first, ranks=1).json()))
     return job
 

@@ -14,10 +14,7 @@ from node.base import logs
 from node.host.boot import boot_id
 
 GUARDS_SUFFIX = "+guards"
-"""Follows the boot ID of a record of a peer that supports guards, so that release 0.7 discards the record.
-
-That release does not enforce guards. Without the record, it sends no packets until an exchange has shown this.
-"""
+"""Follows the boot ID in the records that release 0.10 has saved."""
 
 log = logs.get("network")
 
@@ -57,9 +54,8 @@ class SavedPeers:
         path.unlink(missing_ok=True)
         if peer is None or peer.is_polled:
             return
-        suffix = GUARDS_SUFFIX if peer.services is not None else ""
         try:
             self._directory.mkdir(mode=0o700, exist_ok=True)
-            path.write_bytes(msgspec.msgpack.encode(_Record(self._boot_id + suffix, node, peer)))
+            path.write_bytes(msgspec.msgpack.encode(_Record(self._boot_id, node, peer)))
         except OSError as error:
             log.debug("cannot save a node's addresses; the next agent will request them", node=node, why=str(error))

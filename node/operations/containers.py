@@ -386,7 +386,6 @@ def plan_restart(name: str, owner: str | None) -> Program[Plan]:
     status = yield from call(API.get_service(name, owner=owner))
     files = status.get("definition", {}).get("files", {})
     steps = []
-    # Definitions have these names only from cluster version 6, so all nodes can then perform the step.
     if any("stored" in file for file in (*files.get("secrets", ()), *files.get("configs", ()))):
         steps.append(RefreshSecrets(name, owner=owner))
     if container.started:

@@ -209,7 +209,6 @@ class Drain(Step, frozen=True):
     node: str
     deadline_s: float | None = None
     reason: str = ""
-    """Release 0.7 ignores this field if it resumes the operation."""
 
     @property
     def title(self) -> str:

@@ -11,7 +11,7 @@ import msgspec
 
 from node.peers.fan_out import Targets
 from node.peers.method import Method, msgpack
-from node.peers.rpc import UNKNOWN_METHOD, Peers
+from node.peers.rpc import Peers
 from scheduler.queries.dependencies import DataKind
 
 QUERY_TIMEOUT_S = 2.0
@@ -31,7 +31,7 @@ Labels = dict[str, list[str]]
 QUERY_METHOD = Method("dependents.query", msgpack(Query), msgpack(Labels))
 ARTIFACTS_METHOD = Method("dependents.artifacts", msgpack(list[str]), msgpack(Labels))
 UNKNOWN_JOBS_METHOD = Method("dependents.unknown_jobs", msgpack(tuple[str, list[int]]), msgpack(list[int]))
-"""Returns the IDs for which a home has no job of an owner. It exists from cluster version 7."""
+"""Returns the IDs for which a home has no job of an owner."""
 REENCRYPT_METHOD: Method[None, Labels] = Method("dependents.reencrypt", msgpack(None), msgpack(Labels))
 
 
@@ -41,8 +41,6 @@ class Findings(NamedTuple):
     values: dict[str, list[str]]
     silent: list[str]
     """The nodes that did not respond, so their workloads are unknown."""
-    unsupported: list[str]
-    """The nodes that do not serve the call."""
 
     def merged(self) -> list[str]:
         """Return all values, regardless of their keys."""
@@ -101,8 +99,7 @@ class Dependents:
     ) -> Findings:
         nodes = [self._peers.name, *self._alive()]
         responses = await self._peers.call_each(Targets(nodes, list(self._homes())), method, request, timeout_s)
-        unsupported = [node for node, error in responses.errors.items() if error.error_code == UNKNOWN_METHOD]
-        findings = Findings({}, [node for node in responses.silent if node not in unsupported], unsupported)
+        findings = Findings({}, list(responses.silent))
         for response in responses.values.values():
             for key, values in response.items():
                 findings.values[key] = list(dict.fromkeys((*findings.values.get(key, ()), *values)))

@@ -30,7 +30,7 @@ LIMITS = (
            "above 1 do not accept such tasks. See [Overcommit](../operations/overcommit.md).", needs=("limits",
            "guaranteed"),
            missing_reason="no support for guaranteed resources (it always overcommits)", live=True,
-               since=2, fast=TEMPLATE),
+               fast=TEMPLATE),
     Option("cpu-weight", "limits.cpu_weight", number(1, 10_000),
         "Relative CPU share when cores are contended. A request of one core corresponds to 100.",
            default="proportional to --cpu", live=True, fast=TEMPLATE),

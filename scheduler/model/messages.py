@@ -159,7 +159,7 @@ class ConditionChanged(Item, frozen=True, omit_defaults=True, tag="condition"):
     id: AllocationId
     condition: Condition
     unix_s: float = 0.0
-    """The time of the change, from cluster version 8 on."""
+    """The time of the change."""
 
 
 class Ended(Item, frozen=True, tag="ended"):
@@ -600,7 +600,7 @@ class Evict(Item, frozen=True, tag="evict"):
 
 
 class WakeHosts(Item, frozen=True, tag="wake hosts"):
-    """Home to leader: a running task waits for these standby hosts before it moves. From cluster version 10.
+    """Home to leader: a running task waits for these standby hosts before it moves.
 
     The task's replacement is not in the queue yet. The item is repeated until the hosts are awake.
     """
@@ -696,7 +696,7 @@ class PoolWorker(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class PoolWorkers(Item, frozen=True, tag="pool workers"):
-    """Node to leader: all pool workers of the node. Such tasks exist only from cluster version 6 on."""
+    """Node to leader: all pool workers of the node."""
 
     workers: Annotated[tuple[PoolWorker, ...], msgspec.Meta(max_length=BATCH_MAX)]
 
@@ -751,7 +751,7 @@ class UsageCharges(Item, frozen=True, tag="spent"):
 
 
 class CpuUsed(Item, frozen=True, tag="cpu"):
-    """Node to home: the CPU milliseconds that running attempts have used since they started. From cluster version 9."""
+    """Node to home: the CPU milliseconds that running attempts have used since they started."""
 
     counters: Annotated[tuple[tuple[AllocationId, int], ...], msgspec.Meta(max_length=BATCH_MAX)]
 

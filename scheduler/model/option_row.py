@@ -64,8 +64,8 @@ class Option(NamedTuple):
     """The reason that is shown for a node without that feature."""
     live: bool = False
     """Whether `fofoca job update` can change the option."""
-    since: int = 1
-    """The cluster version that introduced the option (see `cluster_version.py`). Older clusters refuse it."""
+    since: int = 0
+    """The cluster version that introduced the option, if the previous release lacks it. See `cluster_version.py`."""
     fast: FastPath = FastPath.NONE
     """The fastest way to start a task that uses the option. A section's row and the field's row must both allow it."""
     common: bool = False

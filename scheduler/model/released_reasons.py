@@ -36,10 +36,6 @@ def is_licence_shortage(warning: str) -> bool:
     return "but the cluster has" in warning
 
 
-def is_unknown_field(detail: str) -> bool:
-    return "There is no such field." in detail
-
-
 def is_out_of_memory(reason: str) -> bool:
     """A job's last failure has no field for this."""
     return reason.startswith("out of memory")

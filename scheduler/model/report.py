@@ -31,7 +31,7 @@ class PreemptibleCapacity(msgspec.Struct, frozen=True, gc=False, array_like=True
     qos: tuple[str, ...] = ()
     """If set, only the tasks with one of these QOS are counted."""
     ends: tuple[ExpectedRelease, ...] | None = None
-    """The additions to `free` as other tasks finish or become preemptible. Release 0.7 does not report them."""
+    """The additions to `free` as other tasks finish or become preemptible."""
     gangs: tuple[tuple[GangKey, Resources], ...] = ()
     """The parts of `free` that gangs hold, in preemption order. A preempted gang also leaves its other nodes."""
 
@@ -127,7 +127,7 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     failing: tuple[int, int] | None = None
     """If an array recently avoided the node, its consecutive failures here and its successes in total."""
     spare: tuple[int, int] | None = None
-    """The millicores and bytes of `headroom`. Nodes report them from cluster version 7 on."""
+    """The millicores and bytes of `headroom`."""
     gpu_reserve: Resources | None = None
     """The CPU and memory that jobs without GPUs should leave for each free GPU."""
     runs_digest: int | None = None

@@ -71,7 +71,7 @@ class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     unconfirmed: tuple[str, ...] = ()
     """Unreachable nodes that may have started a run which is missing from `runs`."""
     service: str = ""
-    """The owner's service whose current image, variables and secrets each run gets, or "". It needs version 9."""
+    """The owner's service whose current image, variables and secrets each run gets, or ""."""
 
     @property
     def key(self) -> str:

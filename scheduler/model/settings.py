@@ -397,40 +397,14 @@ def later_fields(value: Setting) -> dict[str, bool]:
 
 
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
-    (Partition, "preemptible"): 6,
-    (Partition, "requeue"): 6,
-    (Policy, "batch_lost_grace_s"): 6,
-    (Policy, "schedule_lost_grace_s"): 6,
-    (Safety, "final_removal"): 6,
-    (Partition, "preempt_notice_s"): 7,
-    (Partition, "propagate"): 7,
-    (Policy, "rebalance_moves_per_hour"): 7,
-    (Policy, "strict_resize"): 7,
-    (Policy, "inherit_sandbox"): 7,
-    (Qos, "preempt_notice_s"): 7,
-    (Preemption, "freeze_timed"): 7,
-    (Preemption, "warn_signal"): 7,
-    (Preemption, "by_qos"): 7,
-    (Policy, "rerun_new_ids"): 8,
-    (Policy, "reserve_usage"): 9,
-    (Partition, "mpi"): 10,
-    (Power, "start_rate"): 10,
-    (Power, "keep_sessions"): 10,
-    (Power, "keep_leader"): 10,
     (Policy, "strict"): 11,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 
 
-KIND_VERSIONS: dict[type[Setting], int] = {Power: 9}
-"""The cluster version that introduced each kind of setting that the previous release rejects."""
-
-
 def gated_fields(value: Setting) -> dict[str, int]:
-    """Return the cluster version of a new kind, and of each field in FIELD_VERSIONS that differs from its default."""
+    """Return the cluster version of each field in FIELD_VERSIONS that differs from its default."""
     versions = {}
-    if type(value) in KIND_VERSIONS:
-        versions[f"{value.__struct_config__.tag}/default"] = KIND_VERSIONS[type(value)]
     for field in msgspec.structs.fields(value):
         since = FIELD_VERSIONS.get((type(value), field.name))
         default = field.default_factory() if callable(field.default_factory) else field.default

@@ -14,14 +14,13 @@ from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 _SET_BY_THE_AGENT = (
     Option("", "request", API_ONLY, "The requested resources.", fast=TEMPLATE),
     Option("", "image_digest", API_ONLY, "The resolved image.", fast=TEMPLATE),
-    Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE, since=4),
-    # Earlier releases ignore this field, so reruns remain possible during an upgrade.
+    Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE),
     Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=RANGE),
     Option("", "nodes_needed", API_ONLY, "The estimated size of a flexible gang.", fast=TEMPLATE),
-    Option("", "user", API_ONLY, "The host account.", fast=RANGE, since=2),
-    Option("", "attached", API_ONLY, "A client that reads the output.", since=2),
-    Option("", "service", API_ONLY, "The service of an instance.", since=2),
-    Option("", "site", API_ONLY, "The expected memory of a site.", since=9),
+    Option("", "user", API_ONLY, "The host account.", fast=RANGE),
+    Option("", "attached", API_ONLY, "A client that reads the output."),
+    Option("", "service", API_ONLY, "The service of an instance."),
+    Option("", "site", API_ONLY, "The expected memory of a site."),
 )
 """The rows for the fields of a spec that requests do not have."""
 # The order is reversed so that the first of several rows for a field wins.

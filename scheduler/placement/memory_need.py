@@ -1,7 +1,6 @@
 """The memory headroom that an evicted task requires and prefers on its next node.
 
-Both rules have the form of soft constraints, so that they reach the queue leader with the job's other rules. No node
-has their labels, so a leader of an older release considers a rule that it does not implement to be met everywhere.
+Both rules have the form of soft constraints, so that they reach the queue leader with the job's other rules.
 
 `required_free` expresses the requirement as free capacity. The queue can therefore reserve a node for an evicted task
 as it does for any large job, and later jobs cannot starve the task.

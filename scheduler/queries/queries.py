@@ -528,10 +528,17 @@ class Queries(LedgerQueries, WorkloadQueries):
         job = Job(JobRecord(0, owner, spec, unix_s), now)
         if causes := unschedulable_reasons(job, self._parts.diagnoses):
             warnings.append(
-                as_delay(f"it waits until the cluster changes: {'; '.join(causes)}", WarningCode.NO_SUCH_NODE)
+                as_delay(
+                    f"the job will stay pending until the cluster changes: {'; '.join(causes)}",
+                    WarningCode.NO_SUCH_NODE,
+                )
             )
         elif reserved and (causes := unschedulable_reasons(job, self._parts.diagnoses, reserved)):
-            warnings.append(as_delay(f"it waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED))
+            warnings.append(
+                as_delay(
+                    f"the job will stay pending until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED
+                )
+            )
         return warnings
 
     def _memory_warnings(self, spec: JobSpec) -> list[WarningText]:

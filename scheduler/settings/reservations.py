@@ -12,7 +12,7 @@ from scheduler.model.task_range import occupancy_s
 from scheduler.settings.store import ClusterSettings
 
 RESERVED_AS = "reserved as"
-"""The prefix of the refusal cause of a node that is reserved for other users. Earlier releases use the same text."""
+"""The prefix of the refusal cause of a node that is reserved for other users."""
 
 
 class Reservations:

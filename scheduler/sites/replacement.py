@@ -67,8 +67,7 @@ class SiteReplacement(Component):
         if nodes:
             apart = Constraint("node", Operator.NOT_IN, tuple(nodes), soft=True)
             spec = replace(spec, constraints=(*spec.constraints, apart))
-        # The spec's own placement rule is for controllers on earlier releases. It would exclude the node of the
-        # container being replaced.
+        # The spec's own placement rule would exclude the node of the container being replaced.
         spec = replace(spec, placement=Placement())
         if self._must_wait(site):
             spec = _as_singleton(spec)

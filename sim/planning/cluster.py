@@ -35,7 +35,7 @@ from scheduler.text_encoding import describe_field_error, parse_toml
 from sim.errors import BadTrace, BadValue
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
 from sim.replay.job_shapes import GPU
-from sim.replay.nodes import NodeSpec, with_labels
+from sim.replay.nodes import NodeSpec
 from sim.text_files import Findings, read_text
 from sim.traces.batch import NO_RULES, SlurmRules
 
@@ -92,8 +92,8 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         memory_mib = self.memory_bytes // MIB
         number = self.count if count is None else count
         names = [*self.names[:number], *(f"{self.name}-{index}" for index in range(len(self.names) + 1, number + 1))]
-        specs = (NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model) for name in names)
-        return [with_labels(spec, self.labels) for spec in specs]
+        labels = tuple(self.labels.items())
+        return [NodeSpec(name, cpu_milli, memory_mib, self.gpus, self.model, labels) for name in names]
 
     def with_count(self, count: int) -> NodeType:
         return msgspec.structs.replace(self, count=count)

@@ -6,7 +6,6 @@ that selects an engine for these inputs, so the commands cannot disagree about t
 
 import dataclasses
 from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
 from math import ceil
 from typing import NamedTuple
 
@@ -22,8 +21,8 @@ from scheduler.services.global_mode import is_global
 from scheduler.settings.job_policy import NODE
 from sim.agents.many_homes import POLICIES as QUEUE_POLICIES
 from sim.agents.many_homes import ManyHomesConfig, replay_homes
+from sim.errors import SimulationError
 from sim.planning.cluster import Cluster, NodeType
-from sim.records import Record
 from sim.replay import engines
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.contention import overcommits, usage_assumption
@@ -55,8 +54,7 @@ class Replica(NamedTuple):
     job: int = 0
 
 
-@dataclass(frozen=True, slots=True)
-class Scenario(Record):
+class Scenario(NamedTuple):
     """All inputs of one replay of batch jobs."""
 
     source: BatchTrace
@@ -71,12 +69,11 @@ class Scenario(Record):
     clairvoyant: bool = False
     fast: JobCache | None = None
     """With a cache, `FastQueue` replaces the agents' queue if it supports the scenario."""
-    _: KW_ONLY
     services: Sequence[Replica] = ()
     """The running services. `cluster` has only the capacity that they leave."""
     approximates_backlogs: bool = False
     """Whether `FastQueue` uses its further approximations for long backlogs."""
-    config: SchedulerConfig = dataclasses.field(default_factory=SchedulerConfig)
+    config: SchedulerConfig = SchedulerConfig()
     """The agents' configuration, except for `queue_policy`. The sizes in `cluster` already include its ratios."""
     drops_jobs: bool = False
     """Whether the settings in `engines.DROPS_JOBS` apply."""
@@ -153,18 +150,20 @@ class Scenario(Record):
     def overcommits(self) -> bool:
         return self.cluster is not None and overcommits(self.config)
 
-    @property
-    def ignores_contention(self) -> bool:
-        """Whether the nodes are overcommitted, and the engine can neither slow down nor evict jobs."""
-        return self.overcommits and self.engine is not FOFOCA_QUEUE
+    def require_contention(self) -> None:
+        """Raise SimulationError if the nodes are overcommitted, and the engine can neither slow down nor evict jobs."""
+        if self.overcommits and self.engine is not FOFOCA_QUEUE:
+            remedy = f"Use --policy {AGENTS}" if self.homes is None else "Remove --homes or --engine agents"
+            raise SimulationError(
+                f"Cannot simulate overcommitted nodes with the {self.engine.name}, because it neither slows down nor "
+                f"evicts jobs. {remedy}."
+            )
 
     @property
     def overcommit_assumption(self) -> str:
         """A clause about the assumption that can reverse a conclusion about overcommit, or "" if there is none."""
         if not self.overcommits:
             return ""
-        if self.ignores_contention:
-            return f"overcommit neither slows nor evicts jobs, because the {self.engine.name} only enlarges the nodes"
         of_services = "services use only their requests divided by the ratio" if self.services else ""
         return usage_assumption(self.source.workload, self.config) or of_services
 
@@ -182,7 +181,8 @@ class Scenario(Record):
         return engines.fastest_engine(permitted, self.rule_features - self._disabled_features)
 
     def note_omissions(self, findings: Findings) -> None:
-        """Record the features of the scenario that its replay does not honour."""
+        """Record the features of the scenario that its replay does not honour. See `require_contention` too."""
+        self.require_contention()
         engine = self.engine
         features = self.rule_features | self._node_features
         omitted = features - engine.honours
@@ -269,8 +269,9 @@ class Scenario(Record):
     def replay(self, watch: Watch | None = None, on_start: OnStart | None = None) -> Schedule:
         """Replay the workload. The agents' queue calls `on_start` with each job that starts and its nodes.
 
-        Raises BadValue if the policy is unknown or a job does not fit in a pool.
+        Raises SimulationError if the policy is unknown or cannot simulate overcommit, or a job does not fit in a pool.
         """
+        self.require_contention()
         work = self.source.workload
         if self.homes is not None:
             return replay_homes(work, self.processors, self._homes_config(self.homes), watch)

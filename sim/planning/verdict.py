@@ -62,9 +62,6 @@ def verdict_of(comparison: ClusterComparison) -> Verdict:
         caveats += describe_pessimistic(comparison)
     assumptions = dict.fromkeys(side.overcommit_assumption for side in (comparison.past, comparison.future))
     doubts = [*_unreliability(comparison), *describe_gaps(gaps)]
-    if comparison.future.ignores_contention:
-        doubts.append(f"The result is too optimistic: {comparison.future.overcommit_assumption}.")
-        del assumptions[comparison.future.overcommit_assumption]
     finish = f"The {_describe('mean time from submission to finish', comparison.figures['mean_finish_s'])}."
     return Verdict(
         doubts=doubts,

@@ -1,7 +1,6 @@
 """The question that a purchase plan answers: the offers, the expected growth, and the targets or the budget."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
 from math import inf
 from typing import NamedTuple
 
@@ -10,7 +9,6 @@ from sim.planning.targets import Target, parse_target
 from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
 from sim.purchase.growth import grow
 from sim.purchase.offers import EXAMPLE, Offer
-from sim.records import Record
 from sim.replay.workload import Workload
 from sim.results.measures import format_wait, mean, percentile
 
@@ -75,14 +73,13 @@ def parse_wait_target(text: str) -> WaitTarget:
     return WaitTarget(partition.strip(), target)
 
 
-@dataclass(frozen=True, slots=True)
-class PurchaseRequest(Record):
+class PurchaseRequest(NamedTuple):
     """The options of a purchase plan. For batch jobs, it needs targets, a budget or both."""
 
     offers: Sequence[Offer]
     targets: Sequence[WaitTarget] = ()
     budget: float | None = None
-    growth: Mapping[str, float] = field(default_factory=dict)
+    growth: Mapping[str, float] = {}
     """The growth in the number of jobs, such as 0.3, by account. The key "" applies to all other accounts."""
     months: int = 12
     """The time in which the load grows by `growth`."""
@@ -95,7 +92,6 @@ class PurchaseRequest(Record):
     """The number of purchases after which the search stops refining. With 0, it depends on the number of jobs."""
     exact: bool = False
     """Whether to replay even a long trace with the agents' queue, and not with its faster approximation."""
-    _: KW_ONLY
     confidence: float = 0.9
     """The share of simulated periods in which the targets must be met. With 0, only the history as a whole counts."""
     retire: Sequence[str] = ()

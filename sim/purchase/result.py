@@ -1,7 +1,7 @@
 """The result of planning a purchase, and its JSON form."""
 
 from collections.abc import Mapping, Sequence
-from dataclasses import KW_ONLY, dataclass, field
+from dataclasses import field
 from typing import Any, NamedTuple
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
@@ -15,7 +15,6 @@ from sim.purchase.margin import MarginTable
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
-from sim.records import Record
 from sim.results.lost_work import NO_LOSS, LostWork
 from sim.results.validation import NEGLIGIBLE_S, Validation
 
@@ -138,8 +137,7 @@ class Basis(NamedTuple):
     """The services that a volume or a constraint ties to one node."""
 
 
-@dataclass(frozen=True, slots=True)
-class PurchasePlan(Record):
+class PurchasePlan(NamedTuple):
     """A recommended purchase and the evidence for it."""
 
     request: PurchaseRequest
@@ -173,7 +171,6 @@ class PurchasePlan(Record):
     basis: Basis
     limits_prevent_targets: bool = False
     """Whether no purchase meets the targets, but one would without the limits of users, accounts and licences."""
-    _: KW_ONLY
     confidence: Confidence = NOT_SAMPLED
     by_period: Sequence[Purchase | None] = ()
     """The cheapest purchase that was found for each period of the history on its own."""

@@ -12,7 +12,7 @@ from scheduler.placement.node import Membership
 from scheduler.placement.score import policy_of
 from sim.replay.baselines import fullest_devices
 from sim.replay.job_shapes import GPU, MIB
-from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement, labels_of
+from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement
 
 MODEL_LABEL = "model"
 
@@ -119,7 +119,7 @@ def _can_share(node: Node, demand: Demand) -> bool:
 
 
 def _labels(spec: NodeSpec) -> tuple[tuple[str, str], ...]:
-    labels = labels_of(spec)
+    labels = dict(spec.labels)
     if spec.model:
         labels[MODEL_LABEL] = spec.model
     return tuple(sorted(labels.items()))

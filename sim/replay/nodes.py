@@ -35,24 +35,7 @@ class NodeSpec(NamedTuple):
     memory_mib: int
     gpus: int = 0
     model: str = ""
-
-
-class _LabelledNodeSpec(NodeSpec):
-    """Keeps the labels outside the tuple, because released programs unpack its five fields."""
-
     labels: tuple[tuple[str, str], ...] = ()
-
-
-def with_labels(spec: NodeSpec, labels: dict[str, str]) -> NodeSpec:
-    if not labels:
-        return spec
-    labelled = _LabelledNodeSpec(*spec)
-    labelled.labels = tuple(labels.items())
-    return labelled
-
-
-def labels_of(spec: NodeSpec) -> dict[str, str]:
-    return dict(spec.labels) if isinstance(spec, _LabelledNodeSpec) else {}
 
 
 class Node:

@@ -28,7 +28,7 @@ from scheduler.overcommit.relief import EvictionCandidate, choose_victim
 from sim.errors import BadValue
 from sim.replay.fleet import make_fleet
 from sim.replay.headroom import HeadroomFleet
-from sim.replay.nodes import Demand, NodeSpec, Placement, labels_of, with_labels
+from sim.replay.nodes import Demand, NodeSpec, Placement
 from sim.replay.outages import Outage
 from sim.replay.overcommit_rules import AUTO, STEP_S, Amount, NodeLimits, UsageGossip
 from sim.replay.recorded import Recordings
@@ -239,10 +239,7 @@ class _Run:
         self.usage = usage
         cpu, memory = (1.0 if isinstance(ratio, str) else ratio for ratio in ratios)
         permitted_specs = [
-            with_labels(
-                spec._replace(cpu_milli=int(spec.cpu_milli * cpu), memory_mib=int(spec.memory_mib * memory)),
-                labels_of(spec),
-            )
+            spec._replace(cpu_milli=int(spec.cpu_milli * cpu), memory_mib=int(spec.memory_mib * memory))
             for spec in specs
         ]
         self.fleet = make_fleet(permitted_specs, demands, policy, seed)

@@ -266,18 +266,6 @@ def test_new_task_at_a_reused_address_reaches_only_its_owners_service_without_an
     assert set(paths([server, client])) == {(True, True), (False, False)}
 
 
-def test_nothing_is_delegated_to_a_peer_of_release_0_7():
-    server = Node("a", "b")
-    client = Node("b", "a")
-    server.replace_container(2, "ana", is_service=True)
-    assert exchange(server, client)
-    server.book.on_request("b", replace(client.book.request("a"), services=None))
-    request = server.book.request("b")
-    assert server.book.on_response("b", request, replace(client.book.on_request("a", request), services=None))
-    server.commit()
-    assert not server.has(Delegated, "10.0.1.2")
-
-
 def test_accounts_reach_services_without_asking_and_other_containers_only_while_watched():
     server = Node("a", "b")
     client = Node("b", "a")

@@ -107,9 +107,9 @@ def test_site_with_postgresql_survives_the_loss_of_the_database_host(lab: Comman
 
 
 def rotate_key(lab: CommandLine) -> None:
-    (old,) = lab.ok("keys", "list", "--json").json["nodes"][0]["ids"]
-    lab.ok("keys", "use", lab.ok("keys", "add", "--new").out.strip())
-    assert lab.ok("keys", "remove", old).err == ""
+    (old,) = lab.ok("key", "list", "--json").json["nodes"][0]["ids"]
+    lab.ok("key", "use", lab.ok("key", "add", "--new").out.strip())
+    assert lab.ok("key", "remove", old).err == ""
     for node in ("n1", "n2", "n3"):  # A running agent still decrypts with a removed key.
         lab.ok("lab", "kill", node)
         lab.ok("lab", "start", node)

@@ -104,7 +104,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
         fofoca.ok("cluster", "join", invitation["address"], "--token", invitation["token"], *host.options)
         host.start()
     eventually("all hosts have joined", lambda: len(admin.nodes()) == 3)
-    admin.ok("cluster", "protect", timeout_s=200)
+    admin.ok("cluster", "enable-ha", timeout_s=200)
 
     last = others[-1].client()
     last.ok("release", held)
@@ -121,7 +121,7 @@ def test_backup_is_restored_onto_three_new_hosts(fofoca: CommandLine, tmp_path: 
         assert (error in result.err, result.code != 0) == (True, bool(error)), result
 
     # A backup without HA has the same jobs, and a restore never overwrites them.
-    admin.ok("cluster", "protect", "--off", timeout_s=200)
+    admin.ok("cluster", "enable-ha", "--off", timeout_s=200)
     summary = last.ok("cluster", "backup", file, "--passphrase-file", passphrase, "--json", timeout_s=120).json
     assert (summary["nodes"], summary["jobs"]) == (["new1", "new2", "new3"], len(last.ok("jobs", "--json").json))
     refused = fofoca("cluster", "restore", file, "--passphrase-file", passphrase, *first.options)

@@ -185,11 +185,11 @@ def test_cp_round_trips_files(fofoca: CommandLine, task: int, tmp_path: Path) ->
 
 
 def test_exec_is_refused_until_frozen_task_is_thawed(fofoca: CommandLine, task: int) -> None:
-    fofoca.ok("freeze", task)
+    fofoca.ok("pause", task)
     refused = fofoca("exec", task, "--", "true")
     assert refused.code == 2
     assert "frozen" in refused.err
-    fofoca.ok("thaw", f"{task}.0")
+    fofoca.ok("unpause", f"{task}.0")
     fofoca.ok("exec", task, "--", "true")
 
 

@@ -48,7 +48,7 @@ def test_failed_command_is_retried_with_its_upload_until_it_creates_its_artifact
     assert "did not create the artifact out" in lab("wait", enough, too_few).err
     assert lab.ok("download", enough, tmp_path / "results").out == f"{tmp_path}/results/out\n"
     assert (tmp_path / "results/out").read_text() == "input\n"
-    assert {tuple(file["nodes"]) for file in lab.ok("files", "ls", "--json").json} == {("n1", "n2")}
+    assert {tuple(file["nodes"]) for file in lab.ok("file", "ls", "--json").json} == {("n1", "n2")}
 
 
 def test_rerun_repeats_only_failed_tasks_and_dependent_steps(lab: CommandLine, tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_command_runs_in_the_current_directory(lab: CommandLine, tmp_path: Path,
 
 def test_sync_transfers_only_changes_and_keeps_local_edits(lab: CommandLine, tmp_path: Path, monkeypatch) -> None:
     def stored_bytes() -> int:
-        return sum(file["size_bytes"] for file in lab.ok("files", "ls", "--json").json)
+        return sum(file["size_bytes"] for file in lab.ok("file", "ls", "--json").json)
 
     (tmp_path / "project").mkdir()
     monkeypatch.chdir(tmp_path / "project")

@@ -90,8 +90,8 @@ def test_high_availability_is_enabled_and_disabled_while_jobs_run(fofoca: Comman
     runs = fofoca.submit(*SMALL, "--", "sh", "-c", f"while [ ! -e {tmp_path}/end ]; do sleep 0.2; done")
     eventually("it runs", lambda: states(fofoca)[runs] == "running")
     submitting = fofoca.start("lab", "exec", "n2", "--", sys.executable, "-c", SUBMIT)
-    assert "survive the loss of any 1 host" in fofoca.ok("cluster", "protect", timeout_s=200).out
-    fofoca.ok("cluster", "protect", "--off", timeout_s=200)
+    assert "survive the loss of any 1 host" in fofoca.ok("cluster", "enable-ha", timeout_s=200).out
+    fofoca.ok("cluster", "enable-ha", "--off", timeout_s=200)
     assert not cluster(fofoca)["protected"]
     assert states(fofoca)[runs] == "running"
     taken, refused = submitting.communicate(timeout=BULK_TIMEOUT_S)

@@ -79,15 +79,15 @@ def test_key_is_rotated_while_jobs_run_and_node_is_down(cluster: Agents, tmp_pat
     for name in ("n1", "n2"):
         eventually(f"{name} knows that n3 is away", lambda name=name: state(cluster, name, "n3") == "down")
     with Submissions(cluster, ["n1", "n2"]) as jobs:
-        new = first.ok("keys", "add", "--new").out.strip()
-        assert second("keys", "remove", old).code == 2, "it seals"
-        assert "n3 was not contacted" in second.ok("keys", "use", new).err
+        new = first.ok("key", "add", "--new").out.strip()
+        assert second("key", "remove", old).code == 2, "it seals"
+        assert "n3 was not contacted" in second.ok("key", "use", new).err
         assert key_ids(cluster, "n1")["n2"] == [new, old]
 
         cluster["n3"].start()
         eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old])
         cluster.round_up()  # every node accepts the old token
-        removed = second.ok("keys", "remove", old)
+        removed = second.ok("key", "remove", old)
         assert removed.err == ""
 
         for node in cluster.nodes.values():
@@ -112,8 +112,8 @@ def test_node_paused_during_key_rotation_catches_up(cluster: Agents) -> None:
     cluster["n3"].signal(signal.SIGSTOP)
     try:
         eventually("n1 misses n3", lambda: state(cluster, "n1", "n3") in ("failed", "down"))
-        new = first.ok("keys", "add", "--new").out.strip()
-        assert "n3 was not contacted" in first.ok("keys", "use", new).err
+        new = first.ok("key", "add", "--new").out.strip()
+        assert "n3 was not contacted" in first.ok("key", "use", new).err
     finally:
         cluster["n3"].signal(signal.SIGCONT)
     eventually("n3 has the new key", lambda: key_ids(cluster, "n1").get("n3") == [new, old])

@@ -180,8 +180,8 @@ def test_removing_a_host_with_volumes_and_images(lab: CommandLine, tmp_path: Pat
     def is_removed() -> bool:
         return lab.nodes().get("n3", {}).get("state") != "failed"
 
-    assert "needs them waits: solo:latest." in run(lab, ("cluster", "remove", "n3"), answer="n")[1]
-    check_all_modes(lab, "cluster", "remove", "n3", danger="holds the only copy", has_effect=is_removed)
+    assert "needs them waits: solo:latest." in run(lab, ("node", "rm", "n3"), answer="n")[1]
+    check_all_modes(lab, "node", "rm", "n3", danger="holds the only copy", has_effect=is_removed)
 
 
 def test_shutting_down_a_host_with_volumes_for_good(lab: CommandLine) -> None:

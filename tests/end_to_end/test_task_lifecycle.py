@@ -79,7 +79,7 @@ def test_command_health_check_can_be_report_only_and_updated(fofoca: CommandLine
 def test_frozen_state_survives_kill_of_home_and_executing_agent(fofoca: CommandLine) -> None:
     id = fofoca.submit(*SMALL, "--constraint", "node=n1", "--", "sleep", "600")
     assert wait_for_task(fofoca, id, state="running")["node"] == fofoca.ok("job", id, "--json").json["home"] == "n1"
-    fofoca.ok("freeze", id)
+    fofoca.ok("pause", id)
     wait_for_task(fofoca, id, state="running", frozen=True)
     assert "frozen" in fofoca.ok("job", id).out
     assert "1 running, 1 frozen" in fofoca.ok("jobs").out
@@ -87,7 +87,7 @@ def test_frozen_state_survives_kill_of_home_and_executing_agent(fofoca: CommandL
     fofoca.ok("lab", "start", "n1")
     eventually("n1 answers for its job", lambda: fofoca("job", id).code == 0)
     wait_for_task(fofoca, id, state="running", frozen=True)
-    fofoca.ok("thaw", id)
+    fofoca.ok("unpause", id)
     wait_for_task(fofoca, id, state="running", frozen=False)
     fofoca.ok("cancel", id)
 
@@ -206,7 +206,7 @@ def test_lower_tier_is_frozen_for_higher_tier_and_finishes_in_same_attempt(
     frozen = wait_for_task(fofoca, low, state="running", frozen=True, attempt=1)
     assert frozen["reason"].startswith(f"frozen for job {high} by preemption since ")
     assert _is_frozen(lab_name, low)
-    refused = fofoca("thaw", low)
+    refused = fofoca("unpause", low)
     assert refused.code == 2
     assert f"was frozen because job {high} preempted it" in refused.err
     assert "frozen for a higher tier" in fofoca("update", low, "--memory", "32M").err

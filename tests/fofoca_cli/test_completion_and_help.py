@@ -29,7 +29,7 @@ def completed(*words):
         ("/v1/settings", [{"kind": "user", "name": "ana"}], ("settings", "remove", "us"), ["user/ana"]),
         ("/v1/services", [{"name": "web", "state": "healthy"}], ("service", "show", ""), ["web"]),
         ("/v1/services", [{"name": "web", "state": "healthy"}], ("service", "deploy", ""), ["web"]),
-        ("/v1/keys", {"nodes": [{"ids": ["ab", "cd"]}, {"ids": ["cd", "ce"]}]}, ("keys", "use", "c"), ["cd", "ce"]),
+        ("/v1/keys", {"nodes": [{"ids": ["ab", "cd"]}, {"ids": ["cd", "ce"]}]}, ("key", "use", "c"), ["cd", "ce"]),
     ],
 )  # fmt: skip
 def test_completion_offers_cluster_objects(agent, path, answer, words, completions):
@@ -132,7 +132,7 @@ WITHOUT_JSON = """
 service.diff service.export
 compose.down compose.exec compose.logs compose.run compose.start compose.stop compose.up
 run logs exec port-forward cp top history lab.exec lab.console lab.log lab.demo image.export completion version
-files.rm cancel hold release requeue freeze thaw schedule.pause schedule.resume schedule.run schedule.rm
+file.rm cancel hold release requeue pause unpause schedule.pause schedule.resume schedule.run schedule.rm
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
     secret.create secret.rm token.create token.revoke cluster.uninvite

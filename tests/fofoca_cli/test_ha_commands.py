@@ -55,12 +55,12 @@ def test_cluster_protect_waits_until_all_ledgers_have_migrated(agent, fofoca, mo
     monkeypatch.setattr(high_availability, "POLL_INTERVAL_S", 0.0)
     agent.prepare("POST", "/v1/cluster/protection", HEALTHY)
     agent.prepare("GET", "/v1/cluster", cluster_status(True, True, True, to_lose=0, moving=["n2"]), HEALTHY)
-    printed = fofoca("cluster", "protect", "n1", "n2", "n3")
+    printed = fofoca("cluster", "enable-ha", "n1", "n2", "n3")
     assert printed.out == "Jobs survive the loss of any 1 host. Job records are stored on n1, n2, n3.\n"
     request_body = {"protected": True, "hosts": ["n1", "n2", "n3"]}
     assert [path for method, path, _ in agent.requests] == ["/v1/cluster/protection", "/v1/cluster", "/v1/cluster"]
     assert agent.requests[0] == ("POST", "/v1/cluster/protection", request_body)
-    assert fofoca("cluster", "protect", "--off", "n1").code == 2
+    assert fofoca("cluster", "enable-ha", "--off", "n1").code == 2
 
 
 @pytest.mark.parametrize(("hosts", "decided", "protects"), [(2, False, False), (3, True, False), (3, False, True)])

@@ -9,7 +9,7 @@ from pathlib import Path
 import click
 import pytest
 
-from fofoca_cli import output, suggestions
+from fofoca_cli import suggestions
 from fofoca_cli.commands.exec import CHANGE_DIRECTORY
 from fofoca_cli.manual import commands
 from fofoca_cli.program import program
@@ -169,12 +169,6 @@ def test_pending_explanation_starts_with_the_conclusion(fofoca, agent):
     assert fofoca("submit", "--test-only", "--", "true").out == f"Unschedulable: x.\n  {causes}"
 
 
-def test_renamed_column_keeps_its_released_heading_in_a_pipe(monkeypatch):
-    for is_terminal, expected in ((False, "PROMISED"), (True, "COMMITTED")):
-        monkeypatch.setattr("sys.stdout.isatty", lambda answer=is_terminal: answer)
-        assert output.heading("COMMITTED", "PROMISED") == expected
-
-
 def test_update_help_shows_no_defaults_because_omitted_settings_are_unchanged(fofoca):
     assert "[default: 256M]" not in fofoca("update", "--help").out
     assert "[default: 256M]" in " ".join(fofoca("submit", "--help").out.split())
@@ -184,11 +178,6 @@ def test_explanation_of_finished_job_prints_its_state_once(fofoca, agent):
     response = {"id": 1, "state": "succeeded", "pending_tasks": 0, "summary": "the job has finished: succeeded"}
     agent.prepare("GET", "/v1/jobs/1/explain", response)
     assert fofoca("explain", "1").out == "1 succeeded: the job has finished\n"
-
-
-def test_warning_states_that_job_stays_pending(capsys):
-    output.print_warnings({"warnings": ["it waits until the cluster changes: no label avx2"]})
-    assert "the job will stay pending until the cluster changes: no label avx2" in capsys.readouterr().err
 
 
 def test_submit_warns_about_script_directives_like_sbatch(fofoca, agent, tmp_path):

@@ -18,7 +18,7 @@ RESPONSE = {"id": "3fa9", "version": 3, "nodes": [WITH_KEYS], "lacking": []}
 
 def test_new_key_prints_only_its_id(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("POST", "/v1/keys", RESPONSE)
-    assert fofoca("keys", "add", "--new").out == "3fa9\n"
+    assert fofoca("key", "add", "--new").out == "3fa9\n"
     assert agent.requests == [("POST", "/v1/keys", {"add": "new"})]
 
 
@@ -26,7 +26,7 @@ def test_key_file_is_sent_and_never_printed(fofoca: Callable[..., Any], agent: A
     create_key(tmp_path / "key")
     text = base64.b64encode(read_keys(tmp_path / "key").primary).decode()
     agent.prepare("POST", "/v1/keys", RESPONSE)
-    result = fofoca("keys", "add", str(tmp_path / "key"))
+    result = fofoca("key", "add", str(tmp_path / "key"))
     assert agent.requests[0][2] == {"add": text}
     assert text not in result.out + result.err
 
@@ -58,7 +58,7 @@ def test_token_is_signed_with_the_key_that_the_hosts_agent_generated(
 
 def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], agent: Any) -> None:
     for args in ((), ("key", "--new")):
-        result = fofoca("keys", "add", *args)
+        result = fofoca("key", "add", *args)
         assert (result.code, result.err) == (2, "fofoca: Specify either FILE or --new.\n")
     assert agent.requests == []
 
@@ -66,7 +66,7 @@ def test_add_requires_exactly_one_of_file_and_new(fofoca: Callable[..., Any], ag
 def test_nodes_that_missed_key_change_are_named(fofoca: Callable[..., Any], agent: Any) -> None:
     silent = {**DOWN, "name": "n2", "why": "no answer"}
     agent.prepare("POST", "/v1/keys", {**RESPONSE, "nodes": [WITH_KEYS, silent, DOWN], "lacking": ["n2"]})
-    result = fofoca("keys", "remove", "77c0")
+    result = fofoca("key", "remove", "77c0")
     assert result.code == 1
     assert result.err.splitlines() == [
         "fofoca: n3 was not asked: it is down",
@@ -76,6 +76,6 @@ def test_nodes_that_missed_key_change_are_named(fofoca: Callable[..., Any], agen
 
 def test_list_shows_key_ids_by_node(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/keys", {**RESPONSE, "nodes": [WITH_KEYS, DOWN]})
-    lines = fofoca("keys", "list").out.splitlines()
+    lines = fofoca("key", "list").out.splitlines()
     assert lines[1].split() == ["n1", "3fa9", "77c0"]
     assert lines[2].split(maxsplit=1) == ["n3", "not asked: it is down"]

@@ -206,19 +206,17 @@ def test_plan_offers_only_a_ratio_that_overcommit_recommends(fofoca: Fofoca, cpu
         f"{COMPARE} --engine agents",
     ],
 )
-def test_engine_that_cannot_slow_jobs_marks_a_new_ratio(fofoca: Fofoca, command: str) -> None:
+def test_engine_that_cannot_slow_jobs_refuses_a_new_ratio(fofoca: Fofoca, command: str) -> None:
     write(bursts(8))
     done = fofoca("sim", *command.split(), "--overcommit", "2")
-    assert done.code == 0
-    marks = {"run": "ignores the slowdowns", "sweep": '"is_optimistic":true', "compare": "The result is too optimistic"}
-    result = Path("runs").read_text() if command.startswith("sweep") else done.out
-    assert marks[command.split()[0]] in " ".join(result.split())
+    assert done.code == 2
+    assert "Cannot simulate overcommitted nodes" in done.err
 
 
-def test_planner_on_an_overcommitted_cluster_is_marked_in_the_results(fofoca: Fofoca) -> None:
+def test_planner_on_an_overcommitted_cluster_is_refused(fofoca: Fofoca) -> None:
     write(bursts(8))
     Path("c.toml").write_text('[[node]]\nname = "n"\ncpu = 16\nmemory = "8G"\n[scheduler]\novercommit_cpu = 2\n')
-    assert "ignores the slowdowns and evictions" in text(fofoca, "run dump --cluster c.toml --policy sjbf")
+    assert "Use --policy fofoca" in fofoca("sim", "run", "dump", "--cluster", "c.toml", "--policy", "sjbf").err
 
 
 @pytest.mark.parametrize(

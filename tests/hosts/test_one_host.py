@@ -190,9 +190,9 @@ def test_limits_survive_systemd_reload_while_agent_is_stopped(host: Host, limite
 
 
 def test_running_job_can_be_frozen_updated_and_entered(host: Host, limited: Container) -> None:
-    host.run(f"fofoca freeze {limited.job}")
+    host.run(f"fofoca job pause {limited.job}")
     limited.wait_for_line("lxc/cgroup.events", "frozen 1")
-    host.run(f"fofoca thaw {limited.job}")
+    host.run(f"fofoca job unpause {limited.job}")
     limited.wait_for_line("lxc/cgroup.events", "frozen 0")
     host.run(f"fofoca update {limited.job} --pids 50")
     limited.wait_for_line("pids.max", "50")

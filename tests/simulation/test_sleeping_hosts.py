@@ -464,7 +464,7 @@ def test_etcd_and_the_queue_leader_gather_on_the_cheapest_hosts_that_stay_awake(
 @with_shell
 def test_idle_queue_leader_stays_awake_by_default(shell):
     start(shell)
-    shell.ok("cluster", "protect", "n2", "n3", "n4")
+    shell.ok("cluster", "enable-ha", "n2", "n3", "n4")
     shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s")
     shell.advance(120)
     assert [name for name in shell.cluster.hosts if is_off(shell, name)] == ["n5"]

@@ -31,7 +31,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.service import ServiceEntry
 from scheduler.model.setting_checks import check_setting
-from scheduler.model.settings import FIELD_VERSIONS, KIND_VERSIONS, KINDS, SettingEntry
+from scheduler.model.settings import FIELD_VERSIONS, KINDS, SettingEntry
 from scheduler.model.used_options import used_options
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.simulation.workload import vocabulary
@@ -245,8 +245,6 @@ def _use_service_options(api: Agents, values: Values) -> None:
 def _use_settings(api: Agents, values: Values) -> None:
     version = api.get("/v1/cluster/version").json()["active"]
     for kind in KINDS:
-        if KIND_VERSIONS.get(KINDS[kind], 0) > version:
-            continue
         for number, body in enumerate(_setting_bodies(values, kind, version)):
             api.put(f"/v1/settings/{_setting_name(kind, number)}", body)
 
@@ -269,8 +267,7 @@ def _setting_bodies(values: Values, kind: str, version: int) -> list[Body]:
 
 
 def _setting_fields(kind: type[msgspec.Struct], version: int) -> list[str]:
-    since = KIND_VERSIONS.get(kind, 0)
-    return [field for field in kind.__struct_fields__ if FIELD_VERSIONS.get((kind, field), since) <= version]
+    return [field for field in kind.__struct_fields__ if FIELD_VERSIONS.get((kind, field), 0) <= version]
 
 
 def _is_valid_setting(kind: str, body: Body) -> bool:

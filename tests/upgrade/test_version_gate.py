@@ -93,7 +93,7 @@ def test_unreachable_host_blocks_the_rise_until_it_is_removed(agents, released_c
 
     assert (version(n1)["active"], version(n1)["blockers"]) == (PREVIOUS, {"n2": "unreachable"})
     CommandLine("", {"FOFOCA_TOKEN": n1.token}).ok(
-        "cluster", "remove", "n2", "--accept-risk", "running-writers", "--node-api", n1.url
+        "node", "rm", "n2", "--accept-risk", "running-writers", "--node-api", n1.url
     )
     eventually("the version rises", lambda: version(n1)["active"] == CURRENT)
 

@@ -31,7 +31,7 @@ for name in sys.stdin.read().split():
 SLURM = "fofoca_cli.slurm.commands.program"
 LATE_MODULES = (
     "fofoca_cli.slurm.commands.terminal fofoca_cli.slurm.options.request fofoca_cli.support.waiting "
-    "fofoca.transport.trust scheduler.model.spec.script:expand_file_pattern"
+    "fofoca.transport.trust scheduler.model.file_patterns:expand_file_pattern"
 )
 """The modules, or MODULE:NAME, that commands import after their wait."""
 

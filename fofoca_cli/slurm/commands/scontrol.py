@@ -86,10 +86,6 @@ Valid <COMMAND> values are:
   write batch_script <JOB> [<FILE>]      Save the script of a job.
 
 Without a command, scontrol reads commands until `exit` or `quit`. `!!` repeats the previous command."""
-ABBREVIATIONS = {"c": "create", "h": "hold", "p": "ping", "pi": "ping"}
-"""The abbreviations that earlier releases accepted, and that would now be ambiguous."""
-CANNOT_SUSPEND = ("not-permitted", "unknown-route", "not-found", "version-too-low")
-"""The error codes for a caller who is not an operator, and for a cluster whose upgrade is not finished."""
 
 
 def main(arguments: Sequence[str]) -> int:
@@ -100,7 +96,6 @@ def main(arguments: Sequence[str]) -> int:
         require_own_process()
         return run_prompt(arguments)
     verb, *words = parsed.words
-    verb = ABBREVIATIONS.get(verb.lower(), verb)
     as_json = "json" in parsed or "yaml" in parsed  # JSON is valid YAML.
     actions: dict[str, Callable[[list[str]], int]] = {
         "show": lambda words: show(words, one_line="oneliner" in parsed, as_json=as_json, details="details" in parsed),
@@ -285,7 +280,7 @@ def _set_frozen(agent: AgentClient, job: int, ranges: Ranges, action: JobAction)
         try:
             agent.control_job(job, action, task=index)
         except ApiProblem as problem:
-            if action != "suspend" or problem.code not in CANNOT_SUSPEND:
+            if action != "suspend" or problem.code != "not-permitted":  # Only operators can suspend.
                 raise
             action = "freeze"
             agent.control_job(job, action, task=index)

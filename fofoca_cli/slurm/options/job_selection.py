@@ -147,7 +147,7 @@ class ResolvedIds:
 
 
 def _listed_aliases(job: ListedJob) -> Iterator[JobAliasDocument]:
-    """Yield the IDs that a row itself contains, for a home node that is unreachable or older than release 0.8."""
+    """Yield the IDs that a row itself contains, for a home node that is unreachable."""
     original = job["asked"].get("original_job")
     if original:
         yield {"id": original, "task": None, "is_inherited": True}

@@ -158,7 +158,7 @@ async def _reencrypt_secrets(services: Services, keys: KeyRotation, store: Store
             findings = await dependents.reencrypt()
     remaining = findings.merged()
     remaining += [f"the stored {kind}" for kind in await _reencrypt_objects(store)]
-    unconfirmed = sorted({*unreachable, *findings.silent, *findings.unsupported})
+    unconfirmed = sorted({*unreachable, *findings.silent})
     if unconfirmed:
         remaining.append(f"any jobs with secrets that were submitted through {abbreviate_list(unconfirmed, 5)}")
     if not remaining:

@@ -167,11 +167,7 @@ async def at_home(context: RequestContext, handle_locally: LocalHandler, wait_s:
 
 
 async def _forward_to_home(context: RequestContext, requested_id: int, wait_s: float) -> Response:
-    """Forward a request about a job.
-
-    The task selection is forwarded in the path, so that a home node running an older release rejects the request
-    instead of applying it to all tasks.
-    """
+    """Forward a request about a job, with its task selection in the path."""
     text = context.path("id")
     path = str(context.request.scope["path"])
     if context.declares("wait_s"):

@@ -127,7 +127,6 @@ async def _missing_jobs(context: RequestContext, home: str, ids: list[int]) -> l
 
 def _missing_job_warning(dependency: Dependency) -> WarningText:
     is_unsatisfiable = evaluate(dependency, JobProgress(known=False), 0.0) is DependencyState.NEVER
-    # The sbatch of release 0.2 recognizes this warning by "no such job" and "not waited for".
     consequence = "the dependency can never be satisfied" if is_unsatisfiable else "the dependency is ignored"
     text = f"{format_dependency(dependency)}: there is no such job, or it is no longer stored, so {consequence}"
     return as_delay(text, WarningCode.NEVER_MET if is_unsatisfiable else WarningCode.NOT_WAITED_FOR)

@@ -200,7 +200,6 @@ async def _with_relatives(home: HomeService, job_id: int) -> Callable[[], JobTab
 def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
     """Return whether a rerun has the Slurm IDs of its first job. Raises InvalidValue for contradictory options."""
     if body.new_ids is None:
-        # Release 0.7's `scontrol requeue` sends `tasks` without `requeue`.
         return body.requeue or bool(body.tasks) or (body.failed and not context.services.policy.rerun_new_ids)
     if body.new_ids and body.requeue:
         raise InvalidValue("new_ids", True, "A requeued job keeps its IDs. Omit `requeue`.")

@@ -53,7 +53,7 @@ def document(name: str, value: Setting) -> dict[str, Any]:
     kind, _, short_name = name.partition("/")
     fields = fields_of(value)
     if isinstance(value, settings.Policy):
-        fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # Released clients expect a string.
+        fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # The API documents a string.
     return {"kind": kind, "name": short_name, **fields}
 
 

@@ -347,7 +347,7 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
     """Return the result of an attempt from its container's exit.
 
     The result has no exit code if the lease expired, or if the task was killed because other tasks used up the memory.
-    The latter is the node's fault, and home nodes of the first release recognize it only by the missing exit code.
+    The latter is the node's fault.
     """
     if exit_.killed_for_others and has_all_memory(spec):  # The node's limit is the task's own.
         exit_ = replace(exit_, oom_killed=True, killed_for_others=False)

@@ -149,7 +149,7 @@ def _min_instances(request: SiteRequest, chosen: ChosenApp) -> int:
 def _placement(request: SiteRequest, chosen: ChosenApp) -> Placement:
     """Return a placement that spreads a site's instances over different nodes where possible.
 
-    Only controllers of earlier releases use it. It must stay, because a site is replaced when its spec changes.
+    Controllers ignore it. It must stay, because a site is replaced when its spec changes.
     """
     if max(request.number, _min_instances(request, chosen)) < 2:
         return Placement()

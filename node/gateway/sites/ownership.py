@@ -19,7 +19,7 @@ from node.driver.driver import SchedulerDriver
 from node.gateway.sites import calls
 from node.ledger.home_record import HomeRecord
 from node.ledger.protocol import LedgerError, RowSearch
-from node.peers.rpc import UNKNOWN_METHOD, Peers
+from node.peers.rpc import Peers
 from scheduler.core.records import SITES, read_table
 from scheduler.model.actions import MoveSite, Put
 from scheduler.model.events import AdoptSite, RemoteSitesReported, SiteOfferEnded
@@ -264,8 +264,7 @@ class SiteOwnership:
                 copies = await self._peers.call(node, calls.COPIES, batch, CALL_TIMEOUT_S)
             except NodeError as error:
                 log.info("cannot check another node for copies of sites", node=node, why=str(error))
-                if error.error_code != UNKNOWN_METHOD:  # An older agent reconnects when it is upgraded.
-                    self.compare_soon(node, COMPARE_AGAIN_S)
+                self.compare_soon(node, COMPARE_AGAIN_S)
                 return
             if copies:
                 log.info("two nodes control the same sites, and merge them", other=node, sites=len(copies))

@@ -6,8 +6,6 @@ with the permissions of the job's user only, so redirection requires a local acc
 
 from msgspec.structs import replace
 
-# A waiting srun of release 0.7 imports this function from here after an upgrade.
-from scheduler.model.file_patterns import expand_file_pattern as expand_file_pattern
 from scheduler.model.spec.part import Part, require
 from scheduler.model.spec.script_component import ScriptComponent
 

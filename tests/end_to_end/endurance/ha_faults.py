@@ -204,7 +204,7 @@ class HaFaults(Faults):
 
         def is_removed() -> bool:
             options = "--node-api", self._lab.url(self.spared), "--accept-risk", ",".join(RiskCode)
-            return self._lab.fofoca("cluster", "remove", node, *options).code == 0
+            return self._lab.fofoca("node", "rm", node, *options).code == 0
 
         self._when(f"removal of {node}", is_removed, lambda: self._reinstall_once_replaced(node, witness))
 
@@ -217,9 +217,9 @@ class HaFaults(Faults):
             key for node_keys in self._load.request(node, "GET", "/v1/keys")[1]["nodes"] for key in node_keys["ids"]
         }
         new = self._load.request(node, "POST", "/v1/keys", {"add": "new"}, as_admin=True)[1]["id"]
-        eventually("the new key is in use", lambda: lab.fofoca("keys", "use", new, *at).code == 0, RECOVERY_TIMEOUT_S)
+        eventually("the new key is in use", lambda: lab.fofoca("key", "use", new, *at).code == 0, RECOVERY_TIMEOUT_S)
         lab.renew_tokens()
-        if (result := lab.fofoca("keys", "remove", old, *at)).code:
+        if (result := lab.fofoca("key", "remove", old, *at)).code:
             self._report(f"the removal of the old key failed: {result.err}")
         self._schedule_repair(node, lambda: None, longest_s=0.0)
 
@@ -252,7 +252,7 @@ class HaFaults(Faults):
         chosen = sorted(others, key=lambda name: (name in former, self._rng.random()))[:MEMBERS]
 
         def change_members() -> None:
-            self._lab.fofoca.ok("cluster", "protect", *chosen, timeout_s=RECOVERY_TIMEOUT_S)
+            self._lab.fofoca.ok("cluster", "enable-ha", *chosen, timeout_s=RECOVERY_TIMEOUT_S)
             self._when("change of members", lambda: self._members() == set(chosen), power_on)
 
         def power_on() -> None:

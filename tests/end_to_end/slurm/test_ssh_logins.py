@@ -63,7 +63,7 @@ def test_only_root_and_users_with_a_running_job_can_log_in(ssh: Login, ana: User
     for name in ("root", ana.name):
         assert (result := run(ssh(name, "true"))).returncode == 0, result
     assert "you have no running job on this node" in run(ssh(ben.name, "true")).stderr
-    ana.fofoca.ok("freeze", job)
+    ana.fofoca.ok("pause", job)
     eventually("a frozen job admits nobody", lambda: run(ssh(ana.name, "true")).returncode == 255)
 
 

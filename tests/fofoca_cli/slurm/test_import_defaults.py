@@ -5,7 +5,7 @@ import pytest
 from fofoca_cli.slurm import settings_writer
 from fofoca_cli.slurm.associations import AccountTree
 from fofoca_cli.slurm.site_import.slurm_conf import read_slurm_conf
-from fofoca_cli.slurm_import import import_warnings, remove_inactive_fields, site_settings
+from fofoca_cli.slurm_import import import_warnings, site_settings
 from fofoca_cli.support.exit_codes import CommandError
 
 NODES = "NodeName=n1 CPUs=4 RealMemory=8192\n"
@@ -80,10 +80,9 @@ def test_each_partition_and_qos_has_its_own_grace_time(import_site):
     assert [settings[key].get("preempt_notice_s") for key in keys] == [90, None, 120]
 
 
-def test_suspension_includes_jobs_with_time_limits_once_the_upgrade_has_finished(import_site):
+def test_suspension_includes_jobs_with_time_limits(import_site):
     settings, _ = import_site(f"{PREEMPTS}SUSPEND,GANG")
     assert settings["preemption", "default"]["freeze_timed"]
-    assert [note.split()[0] for note in remove_inactive_fields(settings, 6)] == ["freeze_timed"]
 
 
 @pytest.mark.parametrize("partition", ["", "PriorityTier=10"])
@@ -97,10 +96,3 @@ def test_preemption_by_qos_is_imported_with_and_without_partition_tiers(import_s
 def test_grace_time_warns_about_scripts_that_ignore_a_terminated_step(import_site, mode, seconds, warns):
     settings, _ = import_site(PREEMPTS + mode, f"GraceTime={seconds}")
     assert ("GraceTime in partition/p " in "".join(import_warnings(settings))) == warns
-
-
-@pytest.mark.parametrize("version", [6, 7])
-def test_preemption_by_qos_with_partition_tiers_waits_for_the_upgrade(import_site, version):
-    settings, _ = import_site("PreemptType=preempt/qos PreemptMode=REQUEUE", "PriorityTier=10")
-    remove_inactive_fields(settings, version)
-    assert (("preemption", "default") in settings) == (version == 7)

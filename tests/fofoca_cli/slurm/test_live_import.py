@@ -7,7 +7,7 @@ import pytest
 from fofoca_cli.slurm import settings_writer
 from fofoca_cli.slurm.associations import AccountTree
 from fofoca_cli.slurm.site_import.account_dump import format_dump, omitted_from_dump, read_dump
-from fofoca_cli.slurm_import import format_differences, remove_inactive_fields, site_settings
+from fofoca_cli.slurm_import import format_differences, site_settings
 from node.base.errors import InvalidValue
 
 NOTHING = AccountTree([])
@@ -268,13 +268,6 @@ def test_default_memory_fits_the_nodes_that_have_joined(tmp_path: Path):
     settings, skipped = site_settings(str(path), None, None, NOTHING, [node])
     assert settings["partition", "p"]["memory_per_cpu_bytes"] == 1 << 30
     assert "joined" not in "".join(skipped)
-
-
-def test_import_during_an_upgrade_lists_the_fields_that_must_wait(tmp_path: Path):
-    settings, _ = imported(tmp_path, "JobRequeue=0", "PartitionName=p Nodes=n1")
-    assert remove_inactive_fields(settings, 6) == []
-    assert [note.split()[0] for note in remove_inactive_fields(settings, 5)] == ["requeue", "batch_lost_grace_s"]
-    assert "requeue" not in settings["partition", "p"]
 
 
 @pytest.mark.parametrize(("limit", "refuses"), [("1-0", True), ("UNLIMITED", False)])

@@ -105,19 +105,3 @@ async def test_distant_node_fetches_from_its_relay_if_it_can(autojump_clock, rep
     contacted = {call.args[0] for call in exchange.send.call_args_list}
     assert "n3" in contacted
     assert bool(contacted & {"n1", "n2"}) == is_relay_cut_off
-
-
-@pytest.mark.parametrize("released", [("n1", "n2"), ("n5", "n6")])
-async def test_records_spread_beside_nodes_that_always_publish_like_release_0_7(
-    autojump_clock, replicas, released, monkeypatch
-):
-    must_publish = repair.PeerDigests.must_publish
-    monkeypatch.setattr(
-        repair.PeerDigests,
-        "must_publish",
-        lambda digests, name, *view: name in released or must_publish(digests, name, *view),
-    )
-    replicas.write_unannounced("n4")
-    replicas.write_unannounced(released[0])
-    await trio.sleep(REPAIR_S)
-    assert replicas.holders("n4") == replicas.holders(released[0]) == NAMES

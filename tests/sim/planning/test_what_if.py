@@ -207,7 +207,7 @@ def test_command_prints_both_forecasts_as_json_and_tables(full: Cluster, tmp_pat
     jobs = tmp_path / "jobs.json"
     write_live(copy, full.snapshot())
     jobs.write_text('[{"argv": ["x"], "name": "extra", "cpu_milli": 1000, "time_limit_s": 60}]')
-    words = ("--snapshot", copy, "--remove", "n2", "--add", "2xn1", "--job", jobs, "--ratio", "memory=2")
+    words = ("--snapshot", copy, "--remove", "n2", "--add", "2xn1", "--job", jobs, "--overcommit", "1:2")
     report = json.loads(command(*words, "--json").stdout)
     assert {job["name"] for job in report["then"]["jobs"]} == {"first", "second", "third"}
     assert [job["name"] for job in report["then"]["new_jobs"]] == ["extra"]
@@ -236,7 +236,7 @@ def replay_history(cluster: Cluster, directory: Path, jobs: list[tuple[int, int]
     ("words", "mean_wait_s", "not_started"),
     [
         (("--add", "2xn1"), 0, 0),
-        (("--ratio", "cpu=2"), 0, 0),
+        (("--overcommit", "2:1"), 0, 0),
         (("--drain", "n2"), 900, 0),
         (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=7,memory=8G"), 900, 0),
         (("--remove", "n1", "--remove", "n2", "--add", "1xb", "--node-type", "b:cpu=7,memory=6200M"), 0, 4),
@@ -264,7 +264,7 @@ def test_history_with_unexplained_waits_gives_each_model_and_a_warning(tmp_path:
 
 
 def test_history_needs_a_core_for_batch_jobs(tmp_path: Path) -> None:
-    done = replay_history(Cluster(1), tmp_path, [(0, 0)], "--ratio", "cpu=0.1")
+    done = replay_history(Cluster(1), tmp_path, [(0, 0)], "--overcommit", "0.1:1")
     assert "no node has a whole core" in str(done.exception)
 
 
@@ -278,8 +278,6 @@ INVALID_OPTIONS = [
     (("--drain", "n1:soon"), "--drain: 'soon' is not valid. Use a duration"),
     (("--add", "4xbig"), "--add: Unknown node type 'big'. Use one of n1, n2, or define it with --node-type big:cpu="),
     (("--add", "big"), "--add: 'big' is not valid. Use COUNTxTYPE"),
-    (("--ratio", "disk=2"), "--ratio: 'disk=2' is not valid"),
-    (("--ratio", "cpu=0"), "--ratio: 'cpu=0' is not valid"),
     (("--job", "/nowhere.json"), "--job: Cannot read /nowhere.json: No such file"),
     (("--node-type", "x:cpu=no", "--add", "1xx"), "--node-type"),
     (("--node-type", "x:cpu=1,memory=1G"), "--node-type has no effect without --add"),

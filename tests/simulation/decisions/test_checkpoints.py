@@ -262,7 +262,7 @@ def test_frozen_task_stores_no_half_of_a_save(shell: Shell) -> None:
     write(shell, run, model=1, optimizer=1)
     shell.advance(30)
     write(shell, run, model=2)
-    shell.ok("job", "freeze", job)
+    shell.ok("job", "pause", job)
     shell.advance(60)
     (second,) = fail_host(shell, job, [run])
     assert files(shell, second) == {"model": "1", "optimizer": "1"}

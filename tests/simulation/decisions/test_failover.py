@@ -46,7 +46,7 @@ def test_removal_of_a_lost_host_hands_over_its_jobs_history_and_usage(shell: She
     eventually("another node takes over", lambda: "has taken over its jobs" in shell.ok("nodes").out)
     assert re.search(r"(?m)^n3 +failed .* n[12] has taken over its jobs$", shell.ok("nodes").out)
     shell.ok("wait", shell.output(f"fofoca rerun {done}"))
-    assert "A failover node manages its remaining jobs" in shell.ok("cluster", "remove", "n3").out
+    assert "A failover node manages its remaining jobs" in shell.ok("node", "rm", "n3").out
     assert (node()["state"], shell.ok("cluster", "--json").json["away"]) == ("left", [])
     shell.ok("release", held)
     eventually("the failover agent has stopped", lambda: not node()["stand_in"])

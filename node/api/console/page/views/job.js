@@ -153,7 +153,7 @@ export function job(context, id) {
   const confirmAction = (question, detail, yes, method, verb = '') =>
     perform(context, { question, detail, yes, method, path: verb ? `${path}/${verb}` : path, name: ['', 'requeue'].includes(verb) ? data.name : null });
 
-  /** Fetch a part without which the page is complete. Resolve to null on an error, as from a node of an earlier release. */
+  /** Fetch a part without which the page is complete. Resolve to null on an error. */
   const optional = (url, signal) => context.api.get(url, { signal }).then((response) => response.data, () => null);
 
   async function loadMembers(signal) {

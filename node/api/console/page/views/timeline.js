@@ -36,8 +36,6 @@ export function timeline(context) {
     get everyMs() { return response?.data?.bars.reduce((sum, bar) => sum + bar.tasks, 0) > MANY_TASKS ? 60_000 : 15_000; },
     async load(signal) {
       [nodes, partitions] = await Promise.all([context.nodes(signal), partitions ?? loadPartitionNames(context.api, signal)]);
-      // In the links of release 0.7, the filter can be a node's name.
-      if (!response && nodes.some((node) => node.name === param('filter'))) change({ node: param('filter'), filter: '' });
       const query = queryOf({ window_s: param('window'), text: param('filter'), node: param('node'), partition: param('partition'), first: firstRow(), count: PAGE });
       response = await search(context.api, `/v1/timeline?${query}`, signal);
     },
