@@ -529,15 +529,13 @@ class Queries(LedgerQueries, WorkloadQueries):
         if causes := unschedulable_reasons(job, self._parts.diagnoses):
             warnings.append(
                 as_delay(
-                    f"the job will stay pending until the cluster changes: {'; '.join(causes)}",
+                    f"the job waits until the cluster changes: {'; '.join(causes)}",
                     WarningCode.NO_SUCH_NODE,
                 )
             )
         elif reserved and (causes := unschedulable_reasons(job, self._parts.diagnoses, reserved)):
             warnings.append(
-                as_delay(
-                    f"the job will stay pending until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED
-                )
+                as_delay(f"the job waits until a reservation ends: {'; '.join(causes)}", WarningCode.RESERVED)
             )
         return warnings
 

@@ -36,7 +36,7 @@ BLOCK_BYTES = 64 * 1024
 def get(path: str) -> None:
     """Write the file or directory tree at `path` to stdout as a tar whose entries start with the path's base name.
 
-    Named pipes are included only if `path` ends with "/.", as in a volume export. `fofoca job cp` does not extract them.
+    Named pipes are included only if `path` ends with "/.", as in a volume export.
     """
     source = path.rstrip("/") or "/"
     kind = stat.S_IFMT(os.lstat(source).st_mode)

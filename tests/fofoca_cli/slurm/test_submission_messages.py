@@ -17,7 +17,7 @@ from fofoca_cli.slurm.options.submission_messages import (
 from fofoca_cli.slurm.site_settings import Site
 from node.base.errors import ApiProblem, InvalidValue
 
-INSUFFICIENT_GPU = "the job will stay pending until the cluster changes: gpu is short on 3 of 3 nodes"
+INSUFFICIENT_GPU = "the job waits until the cluster changes: gpu is short on 3 of 3 nodes"
 
 
 def node(**more: Any) -> dict[str, Any]:

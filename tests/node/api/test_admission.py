@@ -17,6 +17,7 @@ from node.base.errors import InvalidValue
 from node.host.mounts.volumes import SHARED_HOMES
 from node.security.tokens import Principal, Role
 from scheduler.core.clock import WallClock
+from scheduler.model import used_options
 from scheduler.model.cluster_version import ActiveVersion, VersionTooLow
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import Constraint, JobSpec, Operator
@@ -145,10 +146,11 @@ async def test_recipient_of_notifications_is_checked(cluster, kind):
 
 
 @pytest.mark.parametrize("kind", Work)
-async def test_feature_that_is_newer_than_the_cluster_is_refused(cluster, kind):
-    cluster["n1"].jobs.version = ActiveVersion(4)
+async def test_feature_that_is_newer_than_the_cluster_is_refused(cluster, kind, monkeypatch):
+    monkeypatch.setitem(used_options._ROWS, "priority", used_options._ROWS["priority"]._replace(since=11))
+    cluster["n1"].jobs.version = ActiveVersion(10)
     with pytest.raises(VersionTooLow):
-        await admitted(cluster, kind, job(literal_labels=True))
+        await admitted(cluster, kind, job(priority=-1))
 
 
 def test_rerun_gets_the_effects_of_its_partition_only_once():

@@ -389,12 +389,12 @@ async def test_unreachable_home_is_named_after_its_address_is_forgotten(cluster)
 
 
 async def test_unschedulable_job_gets_warning_or_is_refused_if_strict(cluster):
-    cluster["n1"].jobs.would_wait = ["the job will stay pending until the cluster changes: cpu is short"]
+    cluster["n1"].jobs.would_wait = ["the job waits until the cluster changes: cpu is short"]
     async with cluster["n1"].client() as client:
         response = await client.post("/v1/jobs", json=JOB)
         assert (response.status_code, response.json()["warnings"]) == (201, cluster["n1"].jobs.would_wait)
         refused = problem(await client.post("/v1/jobs?strict=1", json=[JOB, JOB]), 409, "would-wait")
-        assert refused["warnings"][1] == "[1]: the job will stay pending until the cluster changes: cpu is short"
+        assert refused["warnings"][1] == "[1]: the job waits until the cluster changes: cpu is short"
         cluster["n1"].jobs.would_wait = []
         assert "warnings" not in (await client.post("/v1/jobs?strict=1", json=JOB)).json()
 
