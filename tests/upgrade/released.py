@@ -19,7 +19,7 @@ COMMITS = (
     "6a51c106c39aedea0ce87233c6aba513c1fc018d",
     "a04affa2dea69a8d223c7f86ff5a5b5ac8b6ecaa",
 )
-"""The released commits, oldest first. docs/operations/upgrade.md lists them too."""
+"""The released commits, oldest first. The release notes list them too."""
 PREVIOUS = COMMITS[-1]
 """The only release that can run beside the current code."""
 PACKAGES = ("cluster", "node", "scheduler", "sim")

@@ -110,8 +110,8 @@ def test_released_configuration_values_are_still_valid(before: Surface) -> None:
 
 
 def test_manual_lists_released_commits() -> None:
-    text = (released.REPOSITORY / "docs/operations/upgrade.md").read_text()
-    assert [commit for commit in released.COMMITS if f"`{commit[:7]}`" not in text] == []
+    text = (released.REPOSITORY / "docs/reference/release-notes.md").read_text()
+    assert [commit for commit in released.COMMITS if commit[:7] not in text] == []
 
 
 def test_import_paths_from_released_manual_still_work() -> None:

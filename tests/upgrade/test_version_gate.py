@@ -147,3 +147,22 @@ def test_agent_refuses_the_data_directory_of_a_newer_cluster(tmp_path):
 
     assert refusal.code
     assert f"its cluster has version {CURRENT + 1}" in refusal.err
+
+
+def test_held_version_below_the_previous_one_becomes_that_one_and_rises_after_its_release(tmp_path):
+    agents = Agents(tmp_path, 1)
+    agent = agents["n1"]
+    agent.data.mkdir()
+    (agent.data / "cluster-version").write_text(f"{PREVIOUS - 2}\n")
+    (agent.data / "hold-version").touch()
+    try:
+        agents.start()
+        agent.wait(agent.submit(argv=["true"]))
+        assert (version(agent)["active"], version(agent)["held"]) == (PREVIOUS, True)
+        assert int((agent.data / "cluster-version").read_text()) == PREVIOUS
+
+        CommandLine("", {"FOFOCA_TOKEN": agent.token}).ok("cluster", "version", "--release", "--node-api", agent.url)
+
+        eventually("the version rises", lambda: version(agent)["active"] == CURRENT)
+    finally:
+        agents.end()
