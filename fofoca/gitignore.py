@@ -1,7 +1,7 @@
 """Match paths against ignore files. Only the tracked files and the global settings need Git itself."""
 
-import codecs
 import fnmatch
+import json
 import os
 import re
 import shutil
@@ -66,9 +66,8 @@ def _git(directory: Path, *arguments: str) -> str:
 
 def read_text(path: Path) -> str:
     content = path.read_bytes()
-    if content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return content.decode("utf-16", "replace")
-    return content.decode("utf-8-sig", "surrogateescape")
+    encoding = json.detect_encoding(content)
+    return content.decode(encoding, "surrogateescape" if encoding.startswith("utf-8") else "replace")
 
 
 def read_rules(directory: Path, name: str = ".gitignore") -> list[Rule]:

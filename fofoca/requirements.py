@@ -1,6 +1,6 @@
 """Read the packages of `pip=` from a list, a requirements file or a pyproject.toml."""
 
-import codecs
+import json
 import os
 import re
 from collections.abc import Iterable, Sequence
@@ -144,8 +144,7 @@ def _read(path: Path, bytes_max: int) -> bytes:
 
 def _decode(path: Path, content: bytes) -> str:
     """Decode a file. `pip freeze >` writes UTF-16 in PowerShell. A comment may have any other encoding."""
-    is_utf16 = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    text = content.decode("utf-16" if is_utf16 else "utf-8-sig", "replace")
+    text = content.decode(json.detect_encoding(content), "replace")
     if "\0" in text:
         raise InvalidArgument("pip", str(path), "The file is not text. Save it as UTF-8.")
     return text

@@ -28,14 +28,13 @@ from node.base.notation.job_syntax import resolve_shorthands, with_gpus
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS
-from scheduler.text_encoding import SAMPLE_BYTES
 lazy from fofoca.client import run_blocking
 lazy from fofoca.environments import with_packages
 lazy from fofoca.failover import Failover
 lazy from fofoca.operations import Operations
 lazy from fofoca.sync import inherited_inputs
 lazy from fofoca_cli.command_mistakes import check_program, missing_image
-lazy from fofoca_cli.options.rows import check_options
+lazy from fofoca_cli.options.rows import check_options, spelled_as_in
 lazy from fofoca_cli.options.script import script_body
 lazy from fofoca_cli.progress import transfer_progress
 lazy from fofoca_cli.slurm.options.directives import is_script
@@ -217,7 +216,7 @@ def _find_script(words: tuple[str, ...]) -> Path | None:
         if not path.is_file():
             return None
         with path.open("rb") as file:
-            return path if is_script(file.read(SAMPLE_BYTES)) else None
+            return path if is_script(file.read(16)) else None
     except OSError:
         return None
 
@@ -238,6 +237,8 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
     )
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
+    if "rows" in body:
+        body["rows"]["columns"] = spelled_as_in((*arguments, body["script"]["text"]), body["rows"]["columns"])
     return body
 
 
@@ -314,6 +315,7 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
     if "rows" in body:
+        body["rows"]["columns"] = spelled_as_in(body.get("argv") or body.get("arguments", ()), body["rows"]["columns"])
         check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
         body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}

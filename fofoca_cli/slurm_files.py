@@ -7,7 +7,8 @@ from fofoca_cli.slurm.site_import import association_import as tables
 from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite, read_slurm_conf
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import InvalidValue
-from sim.tables import normalize_name, open_table
+from sim.table_syntax import normalize_name
+from sim.tables import open_table
 from sim.text_files import Findings, read_text
 
 

@@ -1,45 +1,45 @@
-"""Parse delimited text tables and locate their columns.
+"""Open the simulator's tables, locate their columns and record their bad lines.
 
-This module detects the separator, handles quoting and finds the header line. Title lines may precede the header. Column
-names may appear in any order and letter case, with quotes, or with different punctuation between words. The reader for
-each format interprets the values.
+`table_syntax.py` finds the header and splits the rows. The reader for each format interprets the values.
 """
 
 import csv
 import re
-import unicodedata
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from difflib import SequenceMatcher
-from functools import lru_cache
 from itertools import chain, islice
 from pathlib import Path
-from typing import NamedTuple
-lazy import _csv
 
 from sim.errors import BadTrace
+from sim.table_syntax import (
+    HEADER_LINES_MAX,
+    SEPARATORS,
+    TOTAL,
+    Header,
+    Names,
+    Row,
+    Rows,
+    cells,
+    find_column,
+    header_by_names,
+    normalize_name,
+)
 from sim.text_files import Findings, open_text
 from sim.values import Ambiguous, DayOrder, DecimalComma
 
 ROWS_MAX = 10_000_000
-HEADER_LINES_MAX = 100
 CELL_LINES_MAX = 1000
-SEPARATORS = ",;\t|"
 NAMES_SHOWN = 12
 NAMES_LENGTH_MAX = 200
 SIMILARITY_MIN = 0.8
 FREE_TEXTS = frozenset(("submitline", "jobname", "comment", "admincomment", "systemcomment", "extra"))
 """Normalized names of the Slurm columns whose values can contain line breaks."""
-TOTALS = frozenset(("total", "totals", "sum"))
 
 _DECORATION = re.compile(r"[\s:=+-]*|\(\d+ rows?\)")
 """Matches blank lines and the borders and row counts that databases and Markdown print around tables."""
 
 _RULER = re.compile(r"\s*-{2,}( +-{2,})+\s*")
-
-Row = Sequence[str]
-Names = Sequence[str]
-"""The accepted names of a column, in order of preference."""
 
 
 class Table:
@@ -51,8 +51,7 @@ class Table:
     def __init__(
         self,
         findings: Findings,
-        rows: _csv.Reader | _UnquotedRows,
-        lines_above: int,
+        rows: Rows,
         names: list[str],
         columns: dict[str, int],
         separator: str,
@@ -62,12 +61,11 @@ class Table:
         self.separator = separator
         self._findings = findings
         self._rows = rows
-        self._lines_above = lines_above
 
     @property
     def line(self) -> int:
-        """The number of the line on which the most recently read row ends."""
-        return self._lines_above + self._rows.line_num
+        """The number of the line on which the most recently read row begins."""
+        return self._rows.start
 
     def read[Result](self, convert: Callable[[Row], Result | None], rows_max: int = ROWS_MAX) -> list[Result]:
         """Convert each row with `convert`, and return the results that are not None.
@@ -92,7 +90,9 @@ class Table:
             raise BadTrace(self._findings.path, f"{error} (check for an unclosed quote)", self.line) from None
         if extra_row is not None:
             raise BadTrace(self._findings.path, f"the file has more than {rows_max} rows")
-        if last and last[0].strip().casefold() in TOTALS:
+        if comments := self._rows.comments:
+            self._findings.assume("lines that begin with '# ' are comments", f"line {comments[0]}")
+        if last and TOTAL.fullmatch(last[0]):
             results.pop()
             self._findings.leave_out("totals row")
         return results
@@ -108,15 +108,6 @@ class Table:
     def _is_continuation(self, row: Row) -> bool:
         """Return whether a row continues a multi-line value in the last column of the previous row."""
         return isinstance(self._rows, _UnquotedRows) and len(row) == 1 and normalize_name(self.names[-1]) in FREE_TEXTS
-
-
-class _Header(NamedTuple):
-    """A candidate header line. `missing` lists the required columns that the line lacks."""
-
-    line: int
-    separator: str
-    names: list[str]
-    missing: list[Names]
 
 
 @contextmanager
@@ -137,10 +128,10 @@ def open_table(
         head = list(islice(lines, HEADER_LINES_MAX))
         if ruler := _find_ruler(head):
             head = [_split_fixed_width(line, ruler) for line in head]
-            lines = (_split_fixed_width(line, ruler) for line in lines)  # type: ignore[assignment]
-        header = find_header(head, needed, separator or SEPARATORS)
+            lines = (_split_fixed_width(line, ruler) for line in lines)
+        header = header_by_names(head, needed, separator or SEPARATORS)
         if header.missing:
-            detected_header = find_header(head, needed)
+            detected_header = header_by_names(head, needed)
             if not detected_header.missing:
                 reason = f"the columns are separated by {detected_header.separator!r}, not {separator!r}"
             elif head:
@@ -152,13 +143,15 @@ def open_table(
         if lines_above:
             findings.assume(f"the header is on line {header.line}, and earlier lines are ignored")
         findings.separator = header.separator
-        columns = {field: _find_column(header.names, names) for field, names in wanted.items()}
+        columns = {field: find_column(header.names, names) for field, names in wanted.items()}
         _warn_about_typos(findings, header.names, columns)
         for name in {header.names[index] for index in columns.values() if index >= 0}:
             if header.names.count(name) > 1:
                 findings.assume(f"column {name!r} appears more than once, and the first occurrence is used")
-        rows = _reader(chain(head[header.line :], lines), header.separator, head[header.line - 1], len(header.names))
-        yield Table(findings, rows, header.line, header.names, columns, header.separator)
+        rows = _reader(
+            chain(head[header.line :], lines), header.separator, header.line, head[header.line - 1], len(header.names)
+        )
+        yield Table(findings, rows, header.names, columns, header.separator)
 
 
 @contextmanager
@@ -172,12 +165,11 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
         lines_above = 1 if head and head[0].startswith("sep=") else 0  # Excel's line that names the separator.
         wide_lines = {}
         for candidate in separator or SEPARATORS:
-            wide_lines[candidate] = sum(len(_cells(line, candidate)) >= width for line in head)
+            wide_lines[candidate] = sum(len(cells(line, candidate)) >= width for line in head)
         separator = max(wide_lines, key=wide_lines.__getitem__)
         yield Table(
             findings=findings,
-            rows=_reader(chain(head[lines_above:], lines), separator),
-            lines_above=lines_above,
+            rows=_reader(chain(head[lines_above:], lines), separator, lines_above),
             names=[],
             columns={},
             separator=separator,
@@ -186,11 +178,10 @@ def open_headerless_table(findings: Findings, width: int, separator: str = "") -
 
 def converted_table(findings: Findings, names: list[str], wanted: Mapping[str, Names], lines: Iterable[str]) -> Table:
     """Return the table of `|`-separated lines without a header, to which a reader has converted another format."""
-    columns = {field: _find_column(names, accepted) for field, accepted in wanted.items()}
+    columns = {field: find_column(names, accepted) for field, accepted in wanted.items()}
     return Table(
         findings=findings,
-        rows=csv.reader(lines, delimiter="|", quoting=csv.QUOTE_NONE),
-        lines_above=0,
+        rows=Rows(lines, "|", quoted=False, spaced=False),
         names=names,
         columns=columns,
         separator="|",
@@ -210,45 +201,7 @@ def _split_fixed_width(line: str, ruler: Sequence[slice]) -> str:
     return "|".join(line[span].strip().replace("|", " ") for span in ruler) + "\n"
 
 
-def find_header(lines: Sequence[str], needed: Sequence[Names], separators: str = SEPARATORS) -> _Header:
-    """Return the first line that contains all required columns, or else the line that contains the most."""
-    headers = []
-    for number, line in enumerate(lines, 1):
-        for separator in separators:
-            names = _cells(line, separator)
-            missing = [aliases for aliases in needed if _find_column(names, aliases) < 0]
-            candidate = _Header(number, separator, names, missing)
-            if not missing:
-                return candidate
-            headers.append(candidate)
-
-    def closeness(header: _Header) -> tuple[int, bool, int, int]:
-        return -len(header.missing), len(header.names) > 1, -header.line, len(header.names)
-
-    return max(headers, key=closeness, default=_Header(1, ",", [], list(needed)))
-
-
-def _find_column(names: Sequence[str], wanted: Names) -> int:
-    """Return the index of a column, matching first its exact and then its normalized name.
-
-    Return -1 if it is missing.
-    """
-    normalized_names = [normalize_name(name) for name in names]
-    for name in wanted:
-        if name in names:
-            return names.index(name)
-        if normalize_name(name) in normalized_names:
-            return normalized_names.index(normalize_name(name))
-    return -1
-
-
-@lru_cache(maxsize=1024)  # The detection of a format compares the same cells with many names.
-def normalize_name(name: str) -> str:
-    """Normalize a column name by removing differences in letter case, whitespace and punctuation."""
-    return "".join(filter(str.isalnum, unicodedata.normalize("NFKC", name).casefold()))
-
-
-def _describe_missing(header: _Header) -> str:
+def _describe_missing(header: Header) -> str:
     wanted = " or ".join(map(repr, header.missing[0]))
     where = "the first line" if header.line == 1 else f"line {header.line}"
     present = ", ".join(map(repr, header.names[:NAMES_SHOWN])) if len(header.names) > 1 else ""
@@ -282,43 +235,34 @@ def _are_similar(first: str, second: str) -> bool:
     )
 
 
-def _cells(line: str, separator: str) -> list[str]:
-    try:
-        return [cell.strip() for cell in next(csv.reader([line], delimiter=separator, skipinitialspace=True), [])]
-    except csv.Error:
-        return []
-
-
-def _reader(lines: Iterable[str], separator: str, header: str = '"', width: int = 0) -> _csv.Reader | _UnquotedRows:
+def _reader(lines: Iterable[str], separator: str, above: int, header: str = '"', width: int = 0) -> Rows:
     if separator == "|" and '"' not in header:
-        return _UnquotedRows(lines, separator, width)
-    return csv.reader(lines, delimiter=separator, skipinitialspace=True)
+        return _UnquotedRows(lines, above, width)
+    return Rows(lines, separator, above)
 
 
-class _UnquotedRows:
+class _UnquotedRows(Rows):
     """A reader for Slurm's `|`-separated output.
 
     Values can contain unbalanced quotes and line breaks, which the `csv` module would misinterpret.
     """
 
-    def __init__(self, lines: Iterable[str], separator: str, width: int) -> None:
-        self._rows = csv.reader(lines, delimiter=separator, skipinitialspace=True, quoting=csv.QUOTE_NONE)
+    def __init__(self, lines: Iterable[str], above: int, width: int) -> None:
+        super().__init__(lines, "|", above, quoted=False)
         self._width = width
         self._next: list[str] | None = None
-        self.line_num = 0
-
-    def __iter__(self) -> Iterator[list[str]]:
-        return self
 
     def __next__(self) -> list[str]:
-        row = self._next or next(self._rows)
+        row = self._next or super().__next__()
         self._next = None
-        self.line_num = self._rows.line_num
+        self.start = self.end
         for _ in range(CELL_LINES_MAX):
             if not 1 < len(row) < self._width:
                 break
             # The row is short, so its last value may continue on the next line.
-            rest = next(self._rows, None)
+            self.is_inside_row = True
+            rest = next(self._reader, None)
+            self.is_inside_row = False
             if rest is None:
                 break
             if len(row) + max(1, len(rest)) - 1 > self._width:
@@ -370,4 +314,4 @@ def first_lines(path: str | Path) -> list[str]:
 
 def has_columns(lines: Sequence[str], columns: Iterable[str]) -> bool:
     """Return whether one of the lines is a header that contains all of `columns`."""
-    return not find_header(lines, [(name,) for name in columns]).missing
+    return not header_by_names(lines, [(name,) for name in columns]).missing

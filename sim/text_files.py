@@ -1,30 +1,22 @@
 """Open the simulator's text inputs and collect diagnostics about them.
 
-This module detects the encoding and compression of a file, and limits how much unusable input is read. Readers receive
-decoded lines. Guesses, such as the use of a legacy code page, are recorded in `Findings`.
+Readers receive decoded lines, and record their guesses in `Findings`. The amount of unusable input is limited.
 """
 
-import codecs
 import io
 import os
 import re
 import zlib
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
-from typing import BinaryIO, NoReturn, TextIO, cast
+from typing import Any, NoReturn, TextIO
 lazy import gzip
 
-from scheduler.text_encoding import (
-    SAMPLE_BYTES,
-    BadText,
-    decode_text,
-    describe_non_text,
-    detect_archive_format,
-    detect_encoding,
-    undecodable_word,
-)
+from scheduler.text_encoding import BadText, decode_text
 from sim.errors import BadTrace
 from sim.json_tables import as_table
+from sim.user_text import SAMPLE_BYTES, WINDOWS_1252, encoding_of
 from sim.values import (
     DOTTED_DATE,
     GROUPED,
@@ -47,8 +39,7 @@ BAD_SHARE_MAX = 0.1
 JSON_CHARS_MAX = 1 << 30
 # Reject a file after this many bad lines without a good one, regardless of its length.
 LEADING_BAD_LINES_MAX = 100_000
-LINE_BYTES_MAX = 1 << 20
-BUFFER_BYTES = 1 << 16
+LINE_CHARS_MAX = 1 << 20
 TIME_S_MAX = 1e11
 SMALL_BYTES_MAX = 16 << 20
 JSON_RECORD = re.compile(r'\s*\{.*"job_number" *:')
@@ -200,28 +191,46 @@ class Findings:
         raise BadTrace(self.path, "; ".join([f"{why} ({self.count} bad lines{left})", *filter(None, [hint]), *reasons]))
 
 
-def open_text(findings: Findings) -> TextIO:
-    """Open a plain or gzip-compressed text file, detecting its compression and encoding from its contents.
+@contextmanager
+def open_text(findings: Findings) -> Iterator[Iterator[str]]:
+    """Provide the lines of a plain or gzip-compressed text file. JSON from sacct or kubectl becomes a CSV table.
 
-    Bytes that are not valid UTF-8 are decoded as Windows-1252, and this is recorded in `findings`. JSON from sacct or
-    kubectl is converted to a CSV table. Both opening and reading the file can raise BadTrace.
+    Both opening and reading the file can raise BadTrace.
     """
     try:
-        file = Path(findings.path).open("rb")  # noqa: SIM115 - the caller closes it
+        with ExitStack() as files:
+            source: Any = files.enter_context(Path(findings.path).open("rb"))
+            if source.peek(2).startswith(b"\x1f\x8b"):
+                source = files.enter_context(gzip.open(source))
+            buffered = io.BufferedReader(source, SAMPLE_BYTES + 1)
+            sample = buffered.peek()
+            encoding = encoding_of(sample)
+            if encoding == WINDOWS_1252:
+                findings.assume("the file is not UTF-8, so it is read as Windows-1252")
+            beginning = sample[:512].decode(encoding, "ignore")
+            del sample
+            # Accounting databases cut names in the middle of a character, which must not cost the job.
+            text = files.enter_context(io.TextIOWrapper(buffered, encoding, "backslashreplace"))
+            is_json = _JSON.match(beginning) and not JSON_RECORD.match(beginning)
+            yield _json_as_table(text, findings) if is_json else _lines(text)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise BadTrace(findings.path, f"cannot decompress the file: {error}; copy it again, in binary mode") from None
     except OSError as error:
         raise BadTrace(findings.path, (error.strerror or str(error)).lower()) from None
-    try:
-        stream = _Utf8Stream(file, findings)
-        text = io.TextIOWrapper(cast("BinaryIO", stream), encoding="utf-8")
-        return _json_as_table(text, findings) if stream.is_json else text
-    except BaseException:
-        file.close()
-        raise
+    except BadText as error:
+        raise BadTrace(findings.path, str(error)) from None
+
+
+def _lines(text: TextIO) -> Iterator[str]:
+    """Yield the lines, with a limit so that a file without line breaks cannot exhaust memory."""
+    while line := text.readline(LINE_CHARS_MAX + 1):
+        if len(line) > LINE_CHARS_MAX:
+            raise BadText(f"a line is longer than {LINE_CHARS_MAX >> 20} MiB (is this a text file?)")
+        yield line
 
 
 def _json_as_table(text: TextIO, findings: Findings) -> TextIO:
-    with text:
-        content = text.read(JSON_CHARS_MAX + 1)
+    content = text.read(JSON_CHARS_MAX + 1)
     if len(content) > JSON_CHARS_MAX:
         raise BadTrace(findings.path, "the JSON document is larger than 1 GiB; convert it to a table, such as CSV")
     try:
@@ -251,95 +260,3 @@ def read_text(path: str | Path, bytes_max: int = SMALL_BYTES_MAX) -> str:
         return decode_text(content)
     except BadText as error:
         raise BadTrace(str(path), str(error)) from None
-
-
-def _as_windows_1252(error: UnicodeError) -> tuple[str, int]:
-    assert isinstance(error, UnicodeDecodeError)
-    part = error.object[error.start : error.end]
-    try:
-        return part.decode("cp1252"), error.end
-    except UnicodeDecodeError:
-        return part.decode("latin-1"), error.end
-
-
-WINDOWS_1252 = "fofoca-windows-1252"
-codecs.register_error(WINDOWS_1252, _as_windows_1252)
-
-
-class _Utf8Stream(io.BufferedIOBase):
-    """A binary stream that decompresses a file and transcodes it to UTF-8 without a byte order mark."""
-
-    def __init__(self, file: io.BufferedReader, findings: Findings) -> None:
-        self._findings = findings
-        self._file = self._source = file
-        head = self._peek()
-        if detect_archive_format(head) == "gzip":
-            self._source = io.BufferedReader(gzip.GzipFile(fileobj=file), BUFFER_BYTES)
-            head = self._peek()
-        if reason := describe_non_text(head):
-            raise BadTrace(findings.path, reason)
-        encoding = detect_encoding(head)
-        beginning = head.decode(encoding, "ignore")
-        self.is_json = _JSON.match(beginning) is not None and JSON_RECORD.match(beginning) is None
-        self._decoder = codecs.getincrementaldecoder(encoding)("strict" if "8" in encoding else "replace")
-        # ASCII data needs no decoding.
-        self._plain = encoding == "utf-8"
-        self._line_bytes = 0
-
-    def _peek(self) -> bytes:
-        try:
-            return self._source.peek(SAMPLE_BYTES)[:SAMPLE_BYTES]
-        except (OSError, EOFError, zlib.error) as error:
-            raise self._read_error(error) from None
-
-    def _read_error(self, error: Exception) -> BadTrace:
-        if self._source is self._file:
-            return BadTrace(self._findings.path, f"cannot read the file: {error}")
-        hint = " (was it transferred in text mode?)" if isinstance(error, zlib.error) else ""
-        return BadTrace(self._findings.path, f"cannot decompress the file: {error}{hint}")
-
-    def readable(self) -> bool:
-        return True
-
-    def read1(self, size: int = -1) -> bytes:
-        """Return the next chunk, or empty bytes at the end of the file. Raises BadTrace if the file cannot be read."""
-        while True:
-            try:
-                data = self._source.read1(size)
-            except (OSError, EOFError, zlib.error) as error:
-                raise self._read_error(error) from None
-            self._check_line_length(data)
-            if self._plain and data.isascii():
-                return data
-            self._plain = False
-            text = self._decode(data)
-            if text or not data:
-                return text.encode()
-
-    def _decode(self, data: bytes) -> str:
-        try:
-            return self._decoder.decode(data, not data)
-        except UnicodeDecodeError as error:
-            self._findings.assume(
-                f"{undecodable_word(error)} is not UTF-8, so such characters are read as Windows-1252"
-            )
-            self._decoder.errors = WINDOWS_1252
-            return self._decoder.decode(data, not data)
-
-    def _check_line_length(self, data: bytes) -> None:
-        """Raise BadTrace if a line is too long, so that a file without line breaks cannot exhaust memory."""
-        if self.is_json:
-            return
-        last_break = data.rfind(b"\n")
-        if last_break < 0:
-            last_break = data.rfind(b"\r")
-        self._line_bytes = len(data) - last_break - 1 if last_break >= 0 else self._line_bytes + len(data)
-        if self._line_bytes > LINE_BYTES_MAX:
-            raise BadTrace(
-                self._findings.path, f"a line is longer than {LINE_BYTES_MAX >> 20} MiB (is this a text file?)"
-            )
-
-    def close(self) -> None:
-        self._source.close()
-        self._file.close()
-        super().close()

@@ -11,8 +11,9 @@ import sys
 from collections.abc import Callable, Iterable, Mapping
 
 from fofoca_cli.support.exit_codes import CommandError
-from node.base.notation.toml_files import read_text
+from node.base.notation.toml_files import read_limited
 from scheduler.text_encoding import BadText
+lazy from fofoca_cli.options.user_files import decode_user_file
 
 EXPANDED_MAX = 1 << 20
 """The most characters that the values of one file may have in total, after interpolation."""
@@ -94,7 +95,8 @@ def read_lines(path: str) -> dict[str, str | None]:
 
 def _text(path: str) -> str:
     try:
-        return read_text(path)
+        with open(path, "rb") as file:
+            return decode_user_file(read_limited(file), path)
     except OSError as error:
         raise CommandError(f"Cannot read {path}: {error.strerror}.") from None
     except BadText as error:

@@ -23,7 +23,8 @@ from scheduler.overcommit.relatives import Relatives
 from sim.errors import BadValue
 from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import DAY_S
-from sim.tables import Row, open_table, read_with_format_detection
+from sim.table_syntax import Row
+from sim.tables import open_table, read_with_format_detection
 from sim.text_files import Findings
 
 COLUMNS = ("time_s", "cpu", "memory")

@@ -16,7 +16,8 @@ from scheduler.overcommit.relatives import Relatives, hash_key
 from sim.errors import BadTrace
 from sim.replay.nodes import Demand
 from sim.replay.recorded import Machine
-from sim.tables import Row, first_lines, open_table, read_with_format_detection
+from sim.table_syntax import Row
+from sim.tables import first_lines, open_table, read_with_format_detection
 from sim.text_files import Findings, open_text
 
 MACHINES_MAX = 10_000

@@ -17,7 +17,8 @@ from sim.errors import BadTrace
 from sim.replay.nodes import WHOLE_MILLI, Demand
 from sim.replay.tasks import MeasuredVisit, Visit
 from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
-from sim.tables import Row, Table, normalize_name, open_headerless_table, open_table, read_with_format_detection
+from sim.table_syntax import Row, normalize_name
+from sim.tables import Table, open_headerless_table, open_table, read_with_format_detection
 from sim.text_files import Findings
 from sim.traces.batch_trace import (
     DUPLICATE,

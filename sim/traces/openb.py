@@ -13,7 +13,8 @@ from pathlib import Path
 
 from sim.replay.nodes import WHOLE_MILLI, Demand, NodeSpec
 from sim.replay.tasks import Visit
-from sim.tables import Row, open_table, read_with_format_detection
+from sim.table_syntax import Row
+from sim.tables import open_table, read_with_format_detection
 from sim.text_files import Findings
 from sim.values import warn_about_units
 

@@ -29,8 +29,9 @@ from pathlib import Path
 
 from sim.errors import BadTrace
 from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
-from sim.tables import Row as Cells
-from sim.tables import Table, converted_table, normalize_name, open_table, read_with_format_detection
+from sim.table_syntax import Row as Cells
+from sim.table_syntax import normalize_name
+from sim.tables import Table, converted_table, open_table, read_with_format_detection
 from sim.text_files import Findings, open_text
 from sim.traces import jobcomp
 from sim.traces.batch_trace import (

@@ -67,7 +67,7 @@ LIMITS: dict[str, tuple[int, str, Callable[[int], Files]]] = {
     "env size": (1 << 20, "1 MiB", lambda n: {"a.yaml": WEB, ".env": "#" * n}),
     "YAML depth": (64, "64 levels", lambda n: {"a.yaml": f"{WEB}x-a: {nested(n - 1)}"}),
     "alias depth": (64, "64 levels", lambda n: {"a.yaml": f"{WEB}x-a: &a {nested(30)}\nx-b: {nested(n - 31, '*a')}"}),
-    "TOML number": (100, "100 characters", lambda n: {"a.toml": f"image = 'x'\nenv.A = {'9' * n}"}),
+    "TOML number": (100, "100 digits", lambda n: {"a.toml": f"image = 'x'\nenv.A = {'9' * n}"}),
     "values": (100_000, "100,000 values", aliased_values),
     "text": (4 << 20, "4,194,304 characters", aliased_text),
     "extends": (32, "32 steps", extends_chain),
@@ -125,6 +125,8 @@ def test_a_file_is_read_at_the_limit_and_refused_past_it(deploy: Any, tmp_path: 
             + "".join(f" s{n}: {{extends: b}}\n" for n in range(200))
         },
         {"a.yaml": WEB, ".env": "A=${NOT_CLOSED"},
+        {"a.toml": f"image = 'x'\nenv.A = {'9' * 5000}"},
+        {"a.toml": f"image = 'x'\nenv.A = 0x{'f' * 5000}"},
         {"a.toml": "a." * 30_000 + "a = 1"},
         {"a.toml": f"command = {nested(5000)}"},
         {"a.toml": 'command = "echo \'open"'},

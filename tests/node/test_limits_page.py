@@ -52,7 +52,7 @@ NUMBERS = {
     "Size of a Compose file, env file or TOML service file": [toml_files.BYTES_MAX >> 20],
     "Size of a settings file": [settings.FILE_BYTES_MAX >> 20],
     "Nesting depth of YAML, TOML and JSON": [text_encoding.DEPTH_MAX],
-    "Length of a number in TOML": [text_encoding.NUMBER_LENGTH_MAX],
+    "Length of an integer in TOML": [text_encoding.DIGITS_MAX],
     "Values in the Compose files of a deploy": [yaml_reader.VALUES_MAX],
     "Text in the Compose files of a deploy": [yaml_reader.CHARACTERS_MAX],
     "Compose files in a deploy": [document.FILES_MAX],

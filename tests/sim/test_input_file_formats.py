@@ -17,7 +17,7 @@ from sim.replay.nodes import Demand
 from sim.replay.outages import Outage, read_outages
 from sim.replay.tasks import Visit
 from sim.replay.usage import read_series
-from sim.text_files import Findings
+from sim.text_files import Findings, open_text
 from sim.traces.machines import read_machines
 from sim.traces.mapped import read_jobs, read_visits
 from sim.traces.mapping_file import Keep, Mapping, TraceColumn, read_mapping
@@ -58,6 +58,8 @@ SAVED: dict[str, Callable[[str], bytes]] = {
     "pandas' whole numbers": lambda text: text.replace("2048", "2048.0").replace("4000", "4000.0").encode(),
     "names in other words": replacing("cpu_milli,memory_mib", 'CPU milli,"Memory-MiB"'),
     "a line for Excel": lambda text: b"sep=,\n" + text.encode(),
+    "comments": lambda text: ('# From the "old, cluster\n' + text.replace("bo,", '# al,1,1,0,"1\nbo,')).encode(),
+    "a Markdown fence": lambda text: f"```csv\n{text}```\n".encode(),
     "empty lines": replacing("\n", "\n\n"),
     "a sum below": lambda text: text.encode() + b"Total,5500,2560,5.5,60\n",
 }  # fmt: skip
@@ -77,20 +79,28 @@ def test_title_lines_and_code_page_are_reported_as_assumptions(tmp_path: Path) -
     visits, findings = read_pod_visits(path)
     assert visits == VISITS
     assert findings.assumed == [
-        "'März' is not UTF-8, so such characters are read as Windows-1252",
+        "the file is not UTF-8, so it is read as Windows-1252",
         "the header is on line 3, and earlier lines are ignored",
     ]
+
+
+@pytest.mark.parametrize(("before", "after"), [("aaaaaaaa", "ë"), ("ëaaaaa", "ë"), ("ëaaaaaa", "\udcc3")])
+def test_sample_of_a_long_trace_decides_its_encoding(before: str, after: str, tmp_path: Path, monkeypatch) -> None:
+    for module in ("user_text", "text_files"):
+        monkeypatch.setattr(f"sim.{module}.SAMPLE_BYTES", 8)
+    (tmp_path / "trace").write_bytes(f"{before}{after}\n".encode(errors="surrogateescape"))
+    with open_text(Findings(tmp_path / "trace")) as lines:
+        assert list(lines) == [before + after.replace("\udcc3", "\\xc3") + "\n"]
 
 
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        (lzma.compress(PODS.encode()), "is an xz archive; extract it first"),
-        (bz2.compress(PODS.encode()), "is a bzip2 archive; extract it first"),
-        (b"PK\x03\x04" + bytes(26) + b"pods.csv", "is a zip archive; extract it first"),
-        (b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml", "is a spreadsheet; save it as CSV"),
-        (b"PAR1" + bytes(99), "is a Parquet file; convert it to CSV"),
-        (b"\n<!DOCTYPE html>\n<html>", "is a web page"),
+        (lzma.compress(PODS.encode()), "is not a text file; extract it"),
+        (bz2.compress(PODS.encode()), "is not a text file"),
+        (b"PK\x03\x04" + bytes(26) + b"[Content_Types].xml", "is not a text file"),
+        (b"PAR1" + bytes(99), "is not a text file"),
+        (gzip.compress(PODS.encode())[:-9], "cannot decompress the file"),
         (b'{"tasks": []}', "unsupported JSON document; use a table"),
         (b'{"jobs": [', "invalid or truncated JSON"),
     ],
@@ -106,13 +116,13 @@ def test_archive_corrupted_by_text_mode_transfer_is_reported(tmp_path: Path) -> 
     path = tmp_path / "pods.csv.gz"
     rows = "".join(f"{index * 7919 % 1009},{index}\n" for index in range(2000))
     path.write_bytes(gzip.compress(rows.encode(), mtime=0).replace(b"\n", b"\r\n"))
-    with pytest.raises(BadTrace, match=r"cannot decompress the file: .*was it transferred in text mode\?"):
+    with pytest.raises(BadTrace, match=r"cannot decompress the file: .*in binary mode"):
         read_pods(path)
 
 
 def test_unusable_file_is_rejected_before_it_is_fully_read(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
-    path.write_bytes(gzip.compress(bytes(4 << 20)))
+    path.write_bytes(gzip.compress(b"a" * (4 << 20)))
     with pytest.raises(BadTrace, match=r"a line is longer than 1 MiB \(is this a text file\?\)"):
         read_pods(path)
     path.write_text("cpu_milli,memory_mib\n" + "a,b\n" * 100_001)
@@ -322,7 +332,7 @@ def test_invalid_cluster_field_is_reported_by_name(old: str, new: str, why: str,
 @pytest.mark.parametrize(
     ("content", "why"),
     [
-        ("# Köln\n".encode("cp1252"), "line 1: 'Köln' is not valid UTF-8; save the file as UTF-8"),
+        ("# Köln\n".encode("cp1252"), "line 1 is not valid UTF-8; save the file as UTF-8"),
         ("arrive\u00a0= 1\n".encode(), r"line 1, column 7\): '\\xa0'"),
         (b"#" * (17 << 20), "is larger than 16 MiB"),
     ],

@@ -1,11 +1,11 @@
 """Parse the `#SBATCH` directives of a batch script, and validate the script."""
 
+import json
 import shlex
 from collections.abc import Iterator
 
 from fofoca_cli.slurm.options.option_parser import OptionError, ParsedOptions
 from fofoca_cli.slurm.options.sbatch_options import SBATCH
-from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding, undecodable_word
 
 SCRIPT_BYTES_MAX = 4 << 20
 DIRECTIVE = "#SBATCH"
@@ -53,7 +53,7 @@ def leading_comments(script: str) -> Iterator[tuple[int, str]]:
 
 def is_script(head: bytes) -> bool:
     """Return whether a file starts with `#!` in any encoding, even one that the kernel cannot execute."""
-    return head.decode(detect_encoding(head), "replace").startswith("#!")
+    return head.decode(json.detect_encoding(head), "replace").startswith("#!")
 
 
 def check_script(content: bytes) -> str:
@@ -65,14 +65,9 @@ def check_script(content: bytes) -> str:
         raise OptionError(f"Batch script is larger than {SCRIPT_BYTES_MAX >> 20} MiB")
     if not content.strip():
         raise OptionError(f"Batch script {'contains only whitespace' if content else 'is empty'}!")
-    encoding = detect_encoding(content[:SAMPLE_BYTES])
-    if encoding != "utf-8":
-        if encoding == "utf-8-sig":
-            fault = "begins with a byte order mark"
-        else:
-            fault = f"is encoded in {encoding[:6].upper()}"
+    if is_script(content[:16]) and not content.startswith(b"#!"):
         raise OptionError(
-            f"Batch script {fault}, so the kernel cannot read its #! line. Save it as UTF-8 without a byte order mark."
+            "The kernel cannot read the batch script's #! line. Save it as UTF-8 without a byte order mark."
         )
     if b"\0" in content:
         raise OptionError("Batch script contains NUL characters. To run a binary program, use --wrap.")
@@ -90,6 +85,4 @@ def check_script(content: bytes) -> str:
         return content.decode()
     except UnicodeDecodeError as error:
         line = content.count(b"\n", 0, error.start) + 1
-        raise OptionError(
-            f"Batch script, line {line}: {undecodable_word(error)} is not valid UTF-8. Save the script as UTF-8."
-        ) from None
+        raise OptionError(f"Batch script, line {line} is not valid UTF-8. Save the script as UTF-8.") from None

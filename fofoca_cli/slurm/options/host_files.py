@@ -5,6 +5,7 @@ from collections.abc import Mapping
 
 from node.base.errors import InvalidValue
 from scheduler.text_encoding import BadText, decode_text
+lazy from sim.user_text import encoding_of
 
 BYTES_MAX = 1 << 20
 COMMENT = re.compile(r"#.*")
@@ -27,7 +28,8 @@ def expand_host_files(options: Mapping[str, str]) -> dict[str, str]:
 def _read(field: str, path: str) -> str:
     try:
         with open(path, "rb") as file:
-            text = decode_text(file.read(BYTES_MAX))
+            content = file.read(BYTES_MAX)
+        text = decode_text(content, encoding_of(content))
     except (OSError, BadText) as error:
         reason = error.strerror if isinstance(error, OSError) else error
         raise InvalidValue(field, path, f"Cannot read the host file: {reason}.") from None

@@ -10,7 +10,6 @@ from pathlib import Path
 import trio
 
 from node.base.errors import InvalidConfig
-from scheduler.text_encoding import SAMPLE_BYTES, detect_encoding
 
 HANDSHAKE = b"\x16\x03"
 """The first bytes of every TLS connection: a handshake record of version 3.x."""
@@ -32,11 +31,9 @@ def server_context(cert: str, key: str) -> ssl.SSLContext:
             content = Path(path).read_bytes()
         except OSError as error:
             raise InvalidConfig(field, path, f"The file cannot be read: {error.strerror}.") from None
-        if detect_encoding(content[:SAMPLE_BYTES]) != "utf-8":
-            raise InvalidConfig(field, path, "Use a PEM file in plain ASCII, without a byte order mark.")
         kind = "CERTIFICATE" if field == "api.tls_cert" else "PRIVATE KEY"
         if f"{kind}-----".encode() not in content:
-            raise InvalidConfig(field, path, f"Use a PEM file that contains a {kind}.")
+            raise InvalidConfig(field, path, f"Use a PEM file that contains a {kind}, in plain ASCII.")
     try:
         context.load_cert_chain(cert, key, password=_no_password)
     except ssl.SSLError as error:

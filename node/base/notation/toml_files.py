@@ -1,4 +1,4 @@
-"""Read hand-written text and TOML files in any encoding that editors commonly use."""
+"""Read hand-written text and TOML files within a size limit."""
 
 from pathlib import Path
 from typing import IO, Any
@@ -16,10 +16,15 @@ def read_text(path: str | Path, bytes_max: int = BYTES_MAX) -> str:
 
 def read_stream(file: IO[bytes], bytes_max: int = BYTES_MAX) -> str:
     """Return the text of an open file. Raises the same errors as `read_text`."""
+    return decode_text(read_limited(file, bytes_max))
+
+
+def read_limited(file: IO[bytes], bytes_max: int = BYTES_MAX) -> bytes:
+    """Return the content of an open file. Raises OSError, and BadText if it is too large."""
     content = file.read(bytes_max + 1)
     if len(content) > bytes_max:
         raise BadText(f"is larger than {bytes_max >> 20} MiB, which is the limit")
-    return decode_text(content)
+    return content
 
 
 def read_toml(path: str | Path, bytes_max: int = BYTES_MAX) -> dict[str, Any]:

@@ -158,9 +158,9 @@ def test_unrunnable_scripts_are_rejected_like_sbatch():
 @pytest.mark.parametrize(
     ("encoding", "said"),
     [
-        ("utf-8-sig", "begins with a byte order mark"),
-        ("utf-16", "is encoded in UTF-16"),
-        ("cp1252", "line 2: 'Größe' is not valid UTF-8"),
+        ("utf-8-sig", "without a byte order mark"),
+        ("utf-16", "Save it as UTF-8"),
+        ("cp1252", "line 2 is not valid UTF-8"),
     ],
 )
 def test_scripts_in_other_encodings_are_recognized_and_reported(encoding, said):
