@@ -8,6 +8,8 @@ former_state=/run/fofoca.before
 manifest=/usr/lib/fofoca/installed-files
 # Running commands lock a directory in here. See node/host/running_release.py.
 in_use=/usr/lib/fofoca/in-use
+# Matches an agent's command line in /proc. Release 0.10 starts the module node.cli.
+agent_words='(fofoca|fofoca_cli|node\.cli)\x00agent\x00'
 
 fail() {
     echo "fofoca: $*" >&2
@@ -42,10 +44,7 @@ other_agents() {
     for file in $(grep -sl /usr/lib/fofoca/bin/python3 /proc/[0-9]*/cmdline); do
         process=${file%/cmdline}
         words=$(tr '\0' ' ' 2>/dev/null <"$file") || continue
-        case $words in
-            /usr/lib/fofoca/bin/python3\ *fofoca\ agent\ * | /usr/lib/fofoca/bin/python3\ *fofoca_cli\ agent\ *) ;;
-            *) continue ;;
-        esac
+        grep -qsaP "^/usr/lib/fofoca/bin/python3\x00.*$agent_words" "$file" || continue
         # Containers on this host may have packages of their own.
         if [ "$process/root" -ef / ] && ! grep -qs '/fofoca\.service' "$process/cgroup"; then
             echo "  process ${process#/proc/} of $(stat -c %U "$process"): fofoca agent ${words#* agent }"
@@ -146,7 +145,7 @@ finish_upgrade() {
 
 # Stops the agent and all containers. If that is not possible, the removal does not begin.
 prepare_removal() {
-    # A distribution upgrade may have removed an unbundled Python. Failing here would stop that upgrade halfway.
+    # A damaged installation must stay removable.
     if ! fofoca version >/dev/null 2>&1; then
         stop_agent
         echo "fofoca: warning: its Python no longer runs, so containers and network rules remain until the next reboot." >&2
@@ -196,7 +195,7 @@ mounts_below_data() {
 # The profiles are shared with any agent that still runs from a checkout, for example in a lab.
 unload_apparmor_profiles() {
     apparmor=/sys/kernel/security/apparmor
-    if [ -w $apparmor/.remove ] && ! grep -qsaP '(fofoca|node\.cli)\x00agent\x00' /proc/[0-9]*/cmdline; then
+    if [ -w $apparmor/.remove ] && ! grep -qsaP "$agent_words" /proc/[0-9]*/cmdline; then
         for profile in $(grep -os '^fofoca-container[^ ]*' $apparmor/profiles); do
             printf %s "$profile" >$apparmor/.remove || true
         done

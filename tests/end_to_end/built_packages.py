@@ -54,15 +54,6 @@ def built_deb(factory: pytest.TempPathFactory) -> Path:
     return next(built_packages(factory).glob("*.deb"))
 
 
-def unbundled_deb(factory: pytest.TempPathFactory) -> Path:
-    """Return the package that `make deb` builds on a host without micromamba."""
-
-    def build(directory: Path) -> None:
-        run("env", WITHOUT_MICROMAMBA, "tools/make-deb", directory)
-
-    return next(built_once(factory, "unbundled", build).glob("*.deb"))
-
-
 def released_deb(factory: pytest.TempPathFactory, *, is_bundled: bool = True) -> Path:
     """Return the previous release's package, built by that release's own script."""
 

@@ -1,4 +1,4 @@
-"""`make deb` builds a package whose installation, upgrade, removal and purge preserve the operator's changes."""
+"""`make packages` builds a package whose installation, upgrade, removal and purge preserve the operator's changes."""
 
 import os
 import re
@@ -12,7 +12,7 @@ import pytest
 
 from node.base.version import version
 from tests.end_to_end.booted_copy import BootedCopy
-from tests.end_to_end.built_packages import MARKS, built_deb, unbundled_deb
+from tests.end_to_end.built_packages import MARKS, built_deb
 from tests.upgrade import released
 
 ROOT = released.REPOSITORY
@@ -121,48 +121,6 @@ def state(host: BootedCopy) -> str:
     return " ".join(host("systemctl is-enabled fofoca; systemctl is-active fofoca").text.split())
 
 
-@pytest.fixture
-def unbundled(host: BootedCopy, packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    """Yield the name of the package that depends on the distribution's programs, and purge it afterwards."""
-    shutil.copy(unbundled_deb(tmp_path_factory), packages.directory / "unbundled.deb")
-    yield "unbundled"
-    host.ok("dpkg --purge fofoca")
-
-
-def test_install_leaves_existing_etcd_service_unchanged(host: BootedCopy, unbundled: str) -> None:
-    """A marker from an interrupted earlier installation must not disable it either."""
-    host.ok("systemctl enable --now --quiet etcd; touch /run/fofoca.etcd-came-along")
-    before = host(ETCD_STATE).text
-    install(host, unbundled)
-    assert host(ETCD_STATE).text == before
-
-
-def etcd_package(host: BootedCopy, version: int) -> str:
-    """Build a stand-in for etcd-server whose service needs no network, and return its path."""
-    control = f"Package: etcd-server\\nVersion: {version}\\nArchitecture: all\\nMaintainer: test\\nDescription: test\\n"
-    unit = "[Service]\\nExecStart=/bin/sleep infinity\\n[Install]\\nWantedBy=multi-user.target\\n"
-    host.ok(f"""mkdir -p /tmp/etcd/DEBIAN /tmp/etcd/lib/systemd/system && cd /tmp/etcd
-        printf '{control}' >DEBIAN/control; printf '{unit}' >lib/systemd/system/etcd.service
-        printf '#!/bin/sh\\nsystemctl daemon-reload; systemctl enable --now etcd\\n' >DEBIAN/postinst
-        chmod 755 DEBIAN DEBIAN/postinst; dpkg-deb --build . /tmp/etcd{version}.deb""")
-    return f"/tmp/etcd{version}.deb"
-
-
-def test_only_an_etcd_service_that_the_installation_introduced_is_disabled(host: BootedCopy, unbundled: str) -> None:
-    def state_after_installing_both(etcd_version: int) -> list[str]:
-        host.ok(f"dpkg --unpack {etcd_package(host, etcd_version)} /mnt/{unbundled}.deb")
-        host.ok("dpkg --configure --pending")
-        return host(ETCD_STATE).text.split()
-
-    purge = "systemctl disable --now etcd; dpkg --purge --force-depends etcd-server"
-    host.ok(f"{purge}; {OPERATORS_ETCD}")
-    assert state_after_installing_both(1) == ["enabled", "active"], "the operator's own unit"
-    host.ok(f"{purge}; rm /etc/systemd/system/etcd.service")
-    assert state_after_installing_both(1) == ["disabled", "inactive"], "a new dependency"
-    host.ok("systemctl enable --now etcd")
-    assert state_after_installing_both(2) == ["enabled", "active"], "upgraded in the same run"
-
-
 def test_prepare_host_leaves_an_operators_etcd_enabled(host: BootedCopy, packages: Packages) -> None:
     """The operator's etcd is not on the PATH, so the script installs Debian's. The copy has no network for apt-get."""
     shutil.copy(ROOT / "tools" / "prepare-host", packages.directory)
@@ -178,11 +136,6 @@ def node(host: BootedCopy, packages: Packages) -> BootedCopy:
         install(host, packages.present)
     host.ok("systemctl enable --now --quiet fofoca")
     return host
-
-
-def test_make_deb_runs_the_tested_script() -> None:
-    output = subprocess.run(["make", "-C", ROOT, "--dry-run", "deb"], capture_output=True, text=True, check=True)
-    assert "tools/make-deb" in output.stdout.splitlines()
 
 
 def test_packaged_documentation_has_no_broken_links(tree: Path) -> None:
@@ -251,16 +204,6 @@ def test_removal_with_invalid_configuration_changes_nothing(node: BootedCopy) ->
     node.ok("cp /tmp/sound /etc/fofoca/agent.toml")
     assert (refused.code, "There is no such setting" in refused.text) == (1, True), refused.text
     assert state(node) == "enabled active"
-
-
-def test_unbundled_package_survives_a_new_default_python(node: BootedCopy, unbundled: str) -> None:
-    install(node, unbundled)
-    assert re.search(r"Depends: python3\.\d+, ", node.ok("dpkg --status fofoca"))
-    assert node.ok("fofoca run -- echo hello 2>/dev/null") == "hello\n"
-    node.ok("mv /usr/bin/python3 /usr/bin/python3.saved")
-    ran = node("fofoca version")
-    node.ok("mv /usr/bin/python3.saved /usr/bin/python3")
-    assert ran.code == 0, ran.text
 
 
 def test_removal_succeeds_without_a_working_python(node: BootedCopy) -> None:

@@ -27,6 +27,15 @@ BUNDLED_ETCD = "/usr/lib/fofoca/libexec/etcd"
 RUNNING_ETCD_VERSION = "/proc/$(pgrep --exact etcd)/exe --version"
 PASSPHRASE = "--passphrase-file /root/passphrase"
 BATCH_SCRIPT = "echo started; cat gate; srun echo step; squeue --noheader --format=%j"
+WAITING_COMMANDS = """mkfifo srun.gate
+(srun --mem=64M -w n1 sh -c "echo started; cat srun.gate"; echo exited $?) >srun.out 2>&1 </dev/null &
+(fofoca wait $(squeue --noheader --name=batch --format=%i); echo exited $?) >wait.out 2>&1 </dev/null &"""
+START_OWN_AGENT = """
+printf '[node]\\nname = "own"\\ndata_dir = "/tmp/own"\\n[gossip]\\nport = 7999\\n[api]\\nport = 8999\\n' >/tmp/own.toml
+setsid /usr/lib/fofoca/bin/python3 -m node.cli agent --config /tmp/own.toml >/tmp/own.log 2>&1 </dev/null &
+echo $!
+"""
+"""A lab of release 0.10 starts its agents by this module's name."""
 CLIENT = """
 import sys, fofoca
 with fofoca.Executor(cpu=0.1, memory="128M") as executor:
@@ -42,8 +51,8 @@ class OldCluster(NamedTuple):
     python: str
 
 
-def install(machine: BootedCopy, name: str) -> None:
-    machine.ok(f"dpkg --force-unsafe-io --install /mnt/{name}.deb")
+def install(machine: BootedCopy, name: str) -> str:
+    return machine.ok(f"dpkg --force-unsafe-io --install /mnt/{name}.deb")
 
 
 def submit(machine: BootedCopy, arguments: str) -> str:
@@ -86,6 +95,8 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         first.ok("cp -r $(dirname /usr/lib/fofoca/lib/*/site-packages/fofoca) /opt/client")
         first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
         wait_for_output(first, "cat /home/ana/out", "started")
+        first.ok(f"su - ana -c '{WAITING_COMMANDS}'")
+        wait_for_output(first, "cat /home/ana/srun.out", "started")
         python = first.ok("realpath /usr/lib/fofoca/bin/python3").strip()
         yield OldCluster(machines, jobs, held_job, spare, python)
 
@@ -121,6 +132,14 @@ def test_old_slurm_launchers_and_running_batch_job_keep_working(cluster: OldClus
     assert first.ok("cat /home/ana/out").startswith("started\nopened\nstep\n")
 
 
+def test_commands_that_waited_during_the_upgrade_finish(cluster: OldCluster) -> None:
+    first = cluster.machines[0]
+    first.ok("echo opened >/home/ana/srun.gate")
+    for name in ("srun", "wait"):
+        wait_for_output(first, f"cat /home/ana/{name}.out", "exited")
+        assert first.ok(f"cat /home/ana/{name}.out").endswith("exited 0\n")
+
+
 def test_function_runs_with_the_python_of_its_client(cluster: OldCluster) -> None:
     first = cluster.machines[0]
     first.ok(f"echo '{CLIENT}' >/home/ana/client.py")
@@ -154,6 +173,14 @@ def test_old_volume_backup_is_restored_and_continued(cluster: OldCluster) -> Non
     first.ok("fofoca volume restore data")
     assert in_volume(first, "cat /data/file") == "saved\n"
     first.ok("fofoca volume backup create data")
+
+
+def test_upgrade_lists_the_old_agents_that_systemd_did_not_start(cluster: OldCluster) -> None:
+    machine = cluster.machines[2]
+    install(machine, "old")
+    agent = machine.ok(START_OWN_AGENT).strip()
+    wait_for_output(machine, "cat /tmp/own.log", "ready")
+    assert f"process {agent} of root: fofoca agent --config /tmp/own.toml" in install(machine, "new")
 
 
 def test_old_cluster_backup_is_restored_on_a_new_installation(cluster: OldCluster) -> None:

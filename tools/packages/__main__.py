@@ -18,16 +18,8 @@ def main() -> None:
     parser.add_argument("--format", action="append", choices=FORMATS, help="a format to build (default: all)")
     parser.add_argument("--output", type=Path, default=CHECKOUT / "dist", help="the directory (default: dist)")
     parser.add_argument("--fast", action="store_true", help="compress less")
-    parser.add_argument(
-        "--bundle",
-        choices=("always", "if-possible", "never"),
-        default="always",
-        help="whether to bundle Python and the programs. Without them, a .deb fits only this distribution release",
-    )
     parser.add_argument("--update-pins", action="store_true", help="pin the newest inputs instead of building")
     options = parser.parse_args()
-    if options.bundle != "always" and options.format != ["deb"]:
-        parser.error(f"--bundle {options.bundle} requires --format deb")
     os.umask(0o022)
     os.environ.pop("PYTHONPATH", None)
     CACHE.mkdir(parents=True, exist_ok=True)
@@ -36,38 +28,29 @@ def main() -> None:
         if options.update_pins:
             pins.save(conda.resolve() | debian_index.resolve())
         else:
-            _build(options.format or list(FORMATS), options.output, _should_bundle(options.bundle), options.fast)
-
-
-def _should_bundle(choice: str) -> bool:
-    if choice == "never":
-        return False
-    try:
-        _check_build_host()
-    except BuildError as error:
-        if choice == "always":
-            raise BuildError(f"{error}\n`make deb` can build a package for this host's release instead.") from None
-        print(f"{error}\nThis package will fit only this host's distribution release.", file=sys.stderr)
-        return False
-    return True
+            _build(options.format or list(FORMATS), options.output, options.fast)
 
 
 def _check_build_host() -> None:
     if platform.machine() != "x86_64":
-        raise BuildError(f"The bundled programs are for x86_64, but this host is {platform.machine()}.")
+        raise BuildError(
+            f"They are for x86_64, but this host is {platform.machine()}. "
+            "Install from a source checkout instead, as docs/operations/install.md describes."
+        )
     for program in ("micromamba", "patch", "xz"):
         if shutil.which(program) is None:
             raise BuildError(f"Bundling Python and the other programs requires {program}, which is not installed.")
     debian.mirror()
 
 
-def _build(formats: list[str], output: Path, is_bundled: bool, is_fast: bool) -> None:
+def _build(formats: list[str], output: Path, is_fast: bool) -> None:
+    _check_build_host()
     if "rpm" in formats and shutil.which("rpmbuild") is None:
         raise BuildError("The .rpm requires rpmbuild. Run `apt-get install rpm`, or choose other formats.")
     output.mkdir(parents=True, exist_ok=True)
     work = CACHE / "work"  # Hard links require the cache's file system.
     remove(work)
-    files = tree.bundled(work / "tree") if is_bundled else tree.for_this_release(work / "tree")
+    files = tree.assemble(work / "tree")
     for name in dict.fromkeys(formats):
         package = FORMATS[name](files, work / name, is_fast)
         print(shutil.move(package, output / package.name), flush=True)

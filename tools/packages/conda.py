@@ -10,7 +10,7 @@ from tools.packages import pins
 from tools.packages.common import CACHE, LICENCES, PREFIX, cached, run, write
 from tools.packages.pins import Pin
 
-PYTHON_VERSION = "3.13"
+PYTHON_VERSION = "3.15"
 CHANNEL = "conda-forge"
 ENVIRONMENTS = {
     "python": (f"python={PYTHON_VERSION}",),

@@ -17,24 +17,18 @@ def deb(tree: Tree, scratch: Path, is_fast: bool) -> Path:
     link_tree(tree.root, root)
     (root / "var/lib/fofoca").mkdir(parents=True)
     (root / "etc/fofoca").mkdir(mode=0o750, parents=True)
-    python = root / PREFIX / "bin/python3"
-    multiarch = run(python, "-I", "-c", "import sys; print(sys.implementation._multiarch)").strip()
-    copy(tree.pam_module, root / "usr/lib" / multiarch / "security/pam_fofoca.so")
+    copy(tree.pam_module, root / "usr/lib/x86_64-linux-gnu/security/pam_fofoca.so")
     copy(PACKAGING / "deb/copyright", root / DOCUMENTATION / "copyright")
-    architecture = run("dpkg", "--print-architecture").strip()
     control = render(
         "deb/control",
         VERSION=tree.version,
-        ARCHITECTURE=architecture,
         SIZE=run("du", "-sk", root).split()[0],
-        DEPENDS="libcap2, libseccomp2, libselinux1" if tree.is_bundled else f"{tree.python}, lxc, etcd-server",
-        RECOMMENDS="apparmor" if tree.is_bundled else "busybox-static, libpmix2, restic",
     )
     write(root / "DEBIAN/md5sums", _checksums(root))
     write(root / "DEBIAN/control", control)
     for name in ("preinst", "postinst", "prerm", "postrm"):
-        write(root / "DEBIAN" / name, render(f"deb/{name}", IS_BUNDLED=str(tree.is_bundled).lower()), 0o755)
-    package = scratch / f"fofoca_{tree.version}_{architecture}.deb"
+        write(root / "DEBIAN" / name, render(f"deb/{name}"), 0o755)
+    package = scratch / f"fofoca_{tree.version}_amd64.deb"
     # gzip lets even an old dpkg run preinst, which explains why the host is not supported.
     run("dpkg-deb", "--root-owner-group", "-Zgzip", "-z1" if is_fast else "-z6", "--build", root, package)
     return package

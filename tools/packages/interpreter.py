@@ -16,6 +16,8 @@ OMITTED = (
     *("__pycache__", "config-3*", "site-packages", "test", "_test*", "xx*"),
     *("idlelib", "tkinter", "_tkinter*", "turtle*", "curses", "_curses*", "readline.*.so"),
 )
+HOST_LIBRARY = "libgcc_s.so.1"
+"""glibc loads the host's copy to unwind threads, and a process must not have two."""
 HOST_DATA = {
     # OpenSSL reads both paths, and ignores a missing one. The first exists on EL, and the second on Debian and Ubuntu.
     "ssl/cert.pem": "/etc/pki/ca-trust/extracted/pem/tls-ca-bundle.pem",
@@ -50,7 +52,8 @@ def bundle_libraries(binary: Path, source: Path, prefix: Path) -> set[str]:
     patchelf = conda.tool("patchelf")
     run(conda.tool("strip"), "--strip-unneeded", binary)
     run(patchelf, "--remove-rpath", binary)
-    needed = [name for name in run(patchelf, "--print-needed", binary).split() if (source / "lib" / name).exists()]
+    linked = run(patchelf, "--print-needed", binary).split()
+    needed = [name for name in linked if name != HOST_LIBRARY and (source / "lib" / name).exists()]
     originals = {f"lib/{name}" for name in needed}
     for name in needed:
         private = prefix / "lib" / name.replace("lib", "libfofoca-", 1)

@@ -15,7 +15,6 @@ from tools.packages.common import (
     LICENCES,
     PACKAGING,
     PREFIX,
-    BuildError,
     cached,
     copy,
     link_tree,
@@ -26,8 +25,10 @@ from tools.packages.common import (
 
 REQUIREMENTS = CHECKOUT / "requirements/run.txt"
 WHEEL_PLATFORMS = ("manylinux2014_x86_64", "manylinux_2_17_x86_64", "manylinux_2_28_x86_64")
+WHEEL_OPTIONS = ("--only-binary=:all:", *(f"--platform={name}" for name in WHEEL_PLATFORMS))
 PIP = (sys.executable, "-m", "pip", "--disable-pip-version-check")
-DISTRIBUTION_PYTHONS = {"python3.11", "python3.12", "python3.13", "python3.14"}
+FORMER_PYTHONS = ("python3.11", "python3.12", "python3.13", "python3.14")
+"""The interpreters of earlier packages. The files that `fofoca slurm install` wrote contain paths with these names."""
 HOST_FILES = {
     # The copy in /etc is no conffile. `fofoca cluster` rewrites it, and dpkg would ask about that at each upgrade.
     "agent.toml": "usr/share/fofoca/agent.toml",
@@ -41,13 +42,10 @@ LOAD_PROGRAMS = "import sys; sys.path.append(sys.argv[1]); import node.agent.age
 @dataclass(frozen=True)
 class Tree:
     root: Path
-    python: str
-    """The interpreter's name, such as python3.13."""
-    is_bundled: bool
 
     @property
     def library(self) -> Path:
-        return self.root / PREFIX / "lib" / self.python / "site-packages"
+        return self.root / PREFIX / interpreter.STANDARD_LIBRARY / "site-packages"
 
     @property
     def version(self) -> str:
@@ -60,42 +58,21 @@ class Tree:
         return module
 
 
-def bundled(root: Path) -> Tree:
+def assemble(root: Path) -> Tree:
     """Assemble the tree with its own Python and programs."""
-    tree = Tree(root, interpreter.NAME, is_bundled=True)
+    tree = Tree(root)
     python_layer = interpreter.layer()
-    wheel_options = ["--only-binary=:all:", *(f"--platform={name}" for name in WHEEL_PLATFORMS)]
-    _add_modules(tree, python_layer / PREFIX / "bin/python3", wheel_options)
+    _add_modules(tree, python_layer / PREFIX / "bin/python3")
     for layer in (python_layer, lxc.layer(), native.programs_layer(), native.helpers_layer(), pmix.layer()):
         link_tree(layer, root)
     run("chmod", "-R", "u=rwX,go=rX", root)  # conda-forge's files are writable by their group.
-    for python in DISTRIBUTION_PYTHONS - {tree.python}:
-        library = root / PREFIX / "lib" / python / "site-packages"
-        copy(PACKAGING / "host/former-python", library / "node/__init__.py")
+    _add_former_paths(tree)
     _add_host_files(tree)
     _add_documentation(tree)
     return tree
 
 
-def for_this_release(root: Path) -> Tree:
-    """Assemble a tree that uses the Python and the programs of the build host's distribution release."""
-    # The versioned interpreter stays installed when a distribution upgrade changes the default python3.
-    python = Path("/usr/bin/python3").resolve()
-    if int(run(python, "-c", "import sys; print(sys.version_info.minor)")) < 11:
-        raise BuildError(f"A package for this release needs Python 3.11 or newer, but the release has {python.name}.")
-    tree = Tree(root, python.name, is_bundled=False)
-    _add_modules(tree, python, [])
-    write(root / PREFIX / "pyvenv.cfg", "home = /usr/bin\ninclude-system-site-packages = false\n")
-    link = root / PREFIX / "bin/python3"
-    link.parent.mkdir()
-    link.symlink_to(python)
-    run(link, "-I", "-m", "node.containers.runtime.programs")
-    _add_host_files(tree)
-    _add_documentation(tree)
-    return tree
-
-
-def _add_modules(tree: Tree, python: Path, wheel_options: list[str]) -> None:
+def _add_modules(tree: Tree, python: Path) -> None:
     """Add Fofoca and its libraries, compiled to bytecode by `python`."""
     installed_path = Path("/", tree.library.relative_to(tree.root))
 
@@ -106,16 +83,23 @@ def _add_modules(tree: Tree, python: Path, wheel_options: list[str]) -> None:
         run("chmod", "-R", "u=rwX,go=rX", directory)
 
     def install_libraries(directory: Path) -> None:
-        install(directory, "--python", python, "install", *wheel_options, "--require-hashes", "-r", REQUIREMENTS)
+        install(directory, "--python", python, "install", *WHEEL_OPTIONS, "--require-hashes", "-r", REQUIREMENTS)
 
     try:
         remove(CHECKOUT / "build")  # setuptools would package the deleted modules that remain there.
         install(tree.library, "install", "--no-build-isolation", CHECKOUT)
     finally:
         remove(CHECKOUT / "build")
-    link_tree(cached("libraries", [REQUIREMENTS, tree.python, wheel_options], install_libraries), tree.library)
-    # The checkout's tests run on another version of Python, so they cannot show that this one loads the code.
+    link_tree(cached("libraries", [REQUIREMENTS, interpreter.NAME, WHEEL_OPTIONS], install_libraries), tree.library)
+    # The bundled Python lacks some modules of the standard library.
     run(python, "-I", "-B", "-c", LOAD_PROGRAMS, tree.library)
+
+
+def _add_former_paths(tree: Tree) -> None:
+    prefix = tree.root / PREFIX
+    (prefix / "bin/python3.13").symlink_to(interpreter.NAME)
+    for python in FORMER_PYTHONS:
+        copy(PACKAGING / "host/former-python", prefix / "lib" / python / "site-packages/node/__init__.py")
 
 
 def _add_command(tree: Tree) -> None:
@@ -158,8 +142,7 @@ def _add_documentation(tree: Tree) -> None:
     run("chmod", "-R", "u=rwX,go=rX", pages)
     os.symlink("docs/reference/configuration.md", pages / "config.md")  # Release 0.2's agent.toml names this path.
     write(tree.root / LICENCES / "VERSIONS", _version_list(tree))
-    if tree.is_bundled:
-        copy(PACKAGING / "host/NOTICE", tree.root / LICENCES / "NOTICE")
+    copy(PACKAGING / "host/NOTICE", tree.root / LICENCES / "NOTICE")
 
 
 def _version_list(tree: Tree) -> str:
