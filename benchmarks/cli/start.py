@@ -37,7 +37,7 @@ def main() -> None:
         deadline_s = time.monotonic() + INSTALL_TIMEOUT_S
         while not (commands / "srun").exists() and time.monotonic() < deadline_s:
             time.sleep(0.1)
-        rows = json.loads(run([public_python(), "-IS", "-c", program, str(commands), str(options.runs)]))
+        rows = json.loads(run([public_python(commands), "-IS", "-c", program, str(commands), str(options.runs)]))
     if options.json:
         print(json.dumps(rows))
         return

@@ -14,7 +14,7 @@ def install(directory: Path, library: Path) -> None:
     `srun` is a small compiled program, because a job may call it a hundred times per second. Its helper programs are
     installed next to it.
 
-    Raises PublicProgramsError if no interpreter is accessible to all users, and OSError if writing fails.
+    Raises PublicProgramsError if the disk is nearly full, and OSError if writing fails.
     """
     program = steps.build(library.parent / "bin")
     programs = {**public_programs.PROGRAMS, steps.FALLBACK_PROGRAM: public_programs.SLURM}

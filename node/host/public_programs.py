@@ -1,7 +1,7 @@
 """Install scripts for Fofoca's programs that every account on the host can run.
 
 This works even if only root can read the installation. The module selects an interpreter and a module search path, and
-copies the modules only if other accounts cannot read them in place.
+copies either only if other accounts cannot read it in place.
 """
 
 import os
@@ -9,17 +9,17 @@ import re
 import stat
 import sys
 from collections.abc import Iterator, Mapping
+from contextlib import contextmanager, suppress
 from pathlib import Path
 lazy import compileall
 lazy import hashlib
 lazy import importlib.util
 lazy import shutil
-lazy import subprocess
-lazy from contextlib import suppress
 
 from fofoca.local_system import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
 from node.host.slurm_commands import SLURM_COMMANDS
+lazy from node.host.interpreter_copy import copy_interpreter, link_or_copy
 
 PACKAGES = ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim")
 DEPENDENCIES = (
@@ -35,6 +35,8 @@ MODULES_DIRECTORY = "programs"
 """The name of the directory for the copied modules, in the agent's data directory."""
 LAUNCHER_DIRECTORY = "launcher"
 """The name of the directory for the command server's client, beside the copies of the modules."""
+INTERPRETERS_DIRECTORY = "python"
+"""The name of the directory for copies of the interpreter, beside the copies of the modules."""
 SLURM = "fofoca_cli.slurm.commands.program:main"
 PROGRAMS = {"fofoca": "fofoca_cli:main", **dict.fromkeys(SLURM_COMMANDS, SLURM)}
 """The programs that an agent provides to the host's users and their jobs, as MODULE:FUNCTION by name.
@@ -63,7 +65,6 @@ sys.excepthook = report"""
 All scripts need the same text before their import of `main`, because it identifies their command server.
 """
 INTERPRETER_LINE_MAX = 255
-VERSION = f"{sys.version_info.major}.{sys.version_info.minor}"
 
 
 class PublicProgramsError(NodeError):
@@ -73,7 +74,7 @@ class PublicProgramsError(NodeError):
 def write(
     directory: Path, library: Path, programs: Mapping[str, str] = PROGRAMS, launchers: Mapping[str, Path | None] = {}
 ) -> None:
-    """Write the scripts to `directory`. Modules are copied to `library` if necessary.
+    """Write the scripts to `directory`. The interpreter and the modules are copied to `library` if necessary.
 
     `launchers` has the path of the command server's client for each program that should start through it.
     Raises PublicProgramsError or OSError.
@@ -81,7 +82,7 @@ def write(
     for package, directories in PRECOMPILED.items():
         for subdirectory in directories:
             _compile(_package_directory(package) / subdirectory)
-    python = public_python()
+    python = public_python(library)
     search_path = [str(path) for path in _module_directories()]
     if not all(map(is_usable_in_jobs, _module_directories())):
         search_path = [str(_ensure_copy(library))]
@@ -123,17 +124,23 @@ def _compile(directory: Path) -> None:
             path.chmod(mode)
 
 
-def public_python() -> str:
-    """Return an interpreter of this Python version that every account can run.
+def public_python(library: Path) -> str:
+    """Return the path of this interpreter, or that of its copy in `library` if only the copy is public.
 
-    Raises PublicProgramsError if there is none.
+    uv and pyenv install root's interpreters below /root. Raises OSError.
     """
-    for python in (os.path.realpath(sys.executable), shutil.which(f"python{VERSION}", path=os.defpath)):
-        if python and is_public(python) and _is_version(python):
-            return python
-    raise PublicProgramsError(
-        f"Only root can run {os.path.realpath(sys.executable)}. Install python{VERSION} for all users of this host."
-    )
+    python = os.path.realpath(sys.executable)
+    if is_public(python):
+        return python
+    make_public_directory(library)
+    if not is_public(library):
+        return python
+    copy = library.resolve() / INTERPRETERS_DIRECTORY / hashlib.sha256(sys.version.encode()).hexdigest()[:16]
+    if not copy.is_dir():
+        make_public_directory(copy.parent)
+        with _new_directory(copy) as temporary:
+            copy_interpreter(temporary)
+    return str(copy / "bin/python3")
 
 
 def is_public(path: str | Path) -> bool:
@@ -155,15 +162,6 @@ def is_usable_in_jobs(path: Path) -> bool:
 def _hidden_in_jobs(path: Path) -> bool:
     """Return whether a private directory hides this path from jobs that run on the host's file system."""
     return any(path.resolve().is_relative_to(private) for private in PRIVATE_DIRECTORIES)
-
-
-def _is_version(python: str) -> bool:
-    """Return whether an interpreter has this Python version. Extension modules work with only one version."""
-    if python == os.path.realpath(sys.executable):
-        return True
-    text = "import sys; print('%d.%d' % sys.version_info[:2])"
-    result = subprocess.run([python, "-IS", "-c", text], capture_output=True, text=True, check=False)
-    return result.stdout.strip() == VERSION
 
 
 def _module_directories() -> list[Path]:
@@ -190,34 +188,31 @@ def _ensure_copy(library: Path) -> Path:
     if copy.is_dir():
         return copy
     make_public_directory(library)
-    copies = [path for path in library.iterdir() if path.is_dir() and path.name != LAUNCHER_DIRECTORY]
+    others = (LAUNCHER_DIRECTORY, INTERPRETERS_DIRECTORY)
+    copies = [path for path in library.iterdir() if path.is_dir() and path.name not in others]
     for outdated in sorted(copies, key=lambda path: path.stat().st_mtime_ns)[:-1]:
         shutil.rmtree(outdated)
     if shutil.disk_usage(library).free < sum(source.stat().st_size for source in files.values()) + DISK_RESERVE_BYTES:
         raise PublicProgramsError(f"Cannot copy Fofoca's modules to {library}: there is not enough free disk space.")
-    temporary = library / f".{copy.name}.{os.getpid()}"
-    try:
+    with _new_directory(copy) as temporary:
         for name, source in files.items():
             (temporary / name).parent.mkdir(parents=True, exist_ok=True)
-            _link_or_copy(source, temporary / name)
-        for directory, _, _ in os.walk(temporary):
-            os.chmod(directory, 0o755)  # noqa: S103 (all accounts import these modules)
-        temporary.replace(copy)
-    except OSError:
-        shutil.rmtree(temporary, ignore_errors=True)
-        raise
+            link_or_copy(source, temporary / name)
     return copy
 
 
-def _link_or_copy(source: Path, target: Path) -> None:
-    """Make a file readable at `target`. A hard link saves about 70 MB in all, but it shares the owner and the mode."""
-    status = source.lstat()
-    if stat.S_ISREG(status.st_mode) and status.st_uid == os.geteuid() and stat.S_IMODE(status.st_mode) == 0o644:
-        with suppress(OSError):  # for example, the target is on another file system
-            os.link(source, target)
-            return
-    shutil.copy2(source, target)
-    target.chmod(0o644)
+@contextmanager
+def _new_directory(path: Path) -> Iterator[Path]:
+    """Yield a path at which to create a directory. It becomes public and gets its name when it is complete."""
+    temporary = path.with_name(f".{path.name}.{os.getpid()}")
+    try:
+        yield temporary
+        for directory, _, _ in temporary.walk():
+            directory.chmod(0o755)
+        temporary.replace(path)
+    except OSError:
+        shutil.rmtree(temporary, ignore_errors=True)
+        raise
 
 
 def _files_to_copy() -> Iterator[tuple[Path, Path]]:

@@ -28,7 +28,7 @@ def interrupted(script: Path, module: str) -> tuple[int, str]:
 
 def test_interrupted_import_is_quiet(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(public_programs, "is_usable_in_jobs", lambda _path: True)
-    monkeypatch.setattr(public_programs, "public_python", lambda: sys.executable)
+    monkeypatch.setattr(public_programs, "public_python", lambda _library: sys.executable)
     public_programs.write(tmp_path, tmp_path / "modules")
     (tmp_path / "entry").write_text("from _fofoca_main import main\nmain()\n")
     (tmp_path / "worker").write_text(WORKER)
