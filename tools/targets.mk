@@ -26,26 +26,27 @@ PRIVILEGED_TESTS := tests/end_to_end/test_main_uses.py tests/fofoca/test_sync.py
 PRIVILEGED_TESTS += $(addprefix tests/node/,agent base config containers features files gateway host images network security volumes)
 RUN_PART = $(BIN)/python -m pytest $(PYTEST_ARGUMENTS) --part=$(@:test-%=%)
 
-.PHONY: simulate requirements package-pins packaging-tools deb check-debian-upgrade
-.PHONY: check-systems wine confined-demo confined-test test-fast quick-tests client-tests $(CI_PARTS) $(RELEASE_PARTS)
+.PHONY: simulate requirements package-pins packaging-tools has-python
+.PHONY: check-systems wine confined-demo confined-test test-fast quick-tests $(CI_PARTS) $(RELEASE_PARTS)
 .PHONY: packages-for-demo packages-for-tests host-for-tests host-images test-hosts test-hosts-short
 .PHONY: test-references test-system-container test-compose-project test-executor
+
+# $(error) prints a single line, while a failed command would add a line of make's own.
+has-python:
+	$(if $(shell PYTHON='$(PYTHON)' tools/find-python),,$(error Fofoca needs Python 3.15. To get it, install uv and run `uv python install 3.15`, or set PYTHON to its path))
 
 # If a C compiler is available, the setup also builds the helper programs that start containers.
 $(RUN_STAMP): requirements/run.txt requirements/build.txt pyproject.toml tools/make-venv $(C_SOURCES) | packages-for-demo
 	@tools/make-venv $(VENV) requirements/run.txt requirements/build.txt
 	@touch $@
 
-$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCES)
+$(STAMP): requirements/development.txt pyproject.toml tools/make-venv $(C_SOURCES) | has-python
 	@tools/prepare-host
 	@tools/make-venv $(VENV) requirements/development.txt
 	@touch $@ $(RUN_STAMP)
 
 quick-tests: setup
 	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long"
-
-client-tests: setup
-	@$(BIN)/python -m pytest $(PYTEST_ARGUMENTS) -m "not long" tests/fofoca
 
 check-systems: setup ## Run mypy for macOS and Windows on the client and the simulator
 	@files=$$($(BIN)/python -m tests.style.client_code) && for system in darwin win32; do \
@@ -92,7 +93,7 @@ test-planted-faults: setup
 test-fresh-seeds: setup
 	@$(BIN)/python -m tests.simulation --workload all --seed $$(date +%s) --seeds $(FRESH_SEEDS) --processes $$(nproc) --keep-going
 
-packages-for-demo:
+packages-for-demo: has-python
 	@tools/prepare-host demo
 
 packages-for-tests: setup
@@ -146,11 +147,3 @@ requirements: setup
 
 package-pins: setup
 	@$(BIN)/python -m tools.packages --update-pins
-
-# Where the programs cannot be bundled, this builds a package for the running Debian or Ubuntu release.
-deb: setup
-	@tools/make-deb
-
-# Upgrade a temporary Debian 12 with a running cluster to Debian 13. Requires root, and takes several minutes.
-check-debian-upgrade:
-	@tools/fresh-debian tools/check-debian-upgrade --in-temporary-system

@@ -8,6 +8,7 @@ import hashlib
 import os
 import shutil
 import subprocess
+import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import cache
@@ -27,7 +28,7 @@ INSTALLED = {
     # LXC and lxcfs are preinstalled, so that the mounts and firewall rules of their services count as the host's own.
     "full": (
         f"{COMMON},nfs-kernel-server,autofs,slapd,ldap-utils,sssd-ldap,libnss-sss,libpam-sss,openmpi-bin,"
-        "libopenmpi-dev,lxc,lxcfs,dnsmasq-base,iptables,uidmap,busybox-static,mmdebstrap,python3-venv,make,git,gcc,"
+        "libopenmpi-dev,lxc,lxcfs,dnsmasq-base,iptables,uidmap,busybox-static,mmdebstrap,make,git,gcc,"
         "libc6-dev,squashfs-tools,acl,attr,fuse3,bindfs,gdb,linux-perf,bubblewrap"
     ),
     "minimal": f"{COMMON},python3-apt,xz-utils,firewalld,network-manager,xfsprogs,rpm,dnf",
@@ -139,6 +140,8 @@ class Image:
 
     def _add_downloads(self) -> None:
         self._in_root(LOCAL_REPOSITORY)
+        # A checkout's environment links to the Python that tools/fresh-debian has copied.
+        run("cp", "--archive", "--parents", Path(sys.base_prefix).resolve(), self.root)
         unused = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
         self._bootstrap(self.root / SYSTEM_IMAGE[1:], "--variant=essential", "--include=systemd-sysv", *unused)
 
@@ -171,7 +174,7 @@ class Image:
         run(*git, "clean", "--quiet", "--force", "-d")
         if commit is None:
             self._copy_uncommitted_changes()
-        run(*in_builder, "make", target)
+        run(*in_builder, "make", "PYTHON=python3.15", target)
 
     def _copy_uncommitted_changes(self) -> None:
         names = working_files()
