@@ -93,20 +93,15 @@ DOKUWIKI = debian_image("dokuwiki.tar", "bookworm", "php-cli,dokuwiki")
 SEAWEEDFS = conda_program("weed", "seaweedfs=4.18")
 RECENT_CADDY = conda_program("caddy", "caddy=2.11.2")
 PYTORCH = conda_image("pytorch.tar", "python=3.14 pytorch-cpu")  # conda-forge has no build for 3.15.
-WINDOWS_VERSION = "3.11"
-PYTHON_IMAGES = {
-    f"python:{version}": conda_image("python.tar", f"python={version} uv")
-    for version in (PYTHON_VERSION, WINDOWS_VERSION)
-}
-"""A function needs an image with the minor version of its client."""
+PYTHON_IMAGE = conda_image("python.tar", f"python={PYTHON_VERSION} uv")
 WINDOWS_PYTHON = Download(
     "windows-python",
     "micromamba",
     ("env", "CONDA_OVERRIDE_WIN=10", "micromamba", "create", "--yes", "--root-prefix=./cache", "--prefix=./python",
-     "--platform=win-64", "--channel=conda-forge", "--always-copy", f"python={WINDOWS_VERSION}"),
+     "--platform=win-64", "--channel=conda-forge", "--always-copy", f"python={PYTHON_VERSION}"),
     "python",
 )  # fmt: skip
-ALL = (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH, *PYTHON_IMAGES.values(), WINDOWS_PYTHON)
+ALL = (BUILDER, POSTGRES, REDIS, SEAWEEDFS, RECENT_CADDY, PYTORCH, PYTHON_IMAGE)
 
 if __name__ == "__main__":
     try:
@@ -114,3 +109,7 @@ if __name__ == "__main__":
             list(threads.map(Download.build, ALL))
     except subprocess.CalledProcessError as error:
         sys.exit(f"{error.stdout[-4000:]}{error.stderr[-4000:]}{error}")
+    try:
+        WINDOWS_PYTHON.build()
+    except subprocess.CalledProcessError:
+        print("note: cannot get Python for Windows from conda-forge, so its tests need FOFOCA_TEST_WINDOWS_PYTHON")

@@ -11,7 +11,7 @@ def client_tls_context(ca_file: str | None = None, *, ca_text: str | None = None
 
     This call blocks while it reads the certificates, and raises OSError if it cannot.
 
-    Strict X.509 verification is disabled. With it, Python 3.13 rejects chains that omit fields which RFC 5280 requires
+    Strict X.509 verification is disabled. With it, Python rejects chains that omit fields which RFC 5280 requires
     but other clients ignore, such as the authority key identifier. Many companies' private CAs omit them, and so does
     the CA of Fofoca's etcd.
     """

@@ -283,7 +283,7 @@ class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
     stop_grace_max_s: float | None = None
     service_stop_grace_max_s: float | None = None
     python_image: str = ""
-    """The image of Python jobs that specify none. It defaults to `python:{version}`, as in `python:3.11`."""
+    """The image of Python jobs that specify none. It defaults to `python:{version}`, as in `python:3.15`."""
     python_index: str = ""
     """The URL of the package index from which `pip=` and `--pip` install."""
     nesting: Allowed | None = None

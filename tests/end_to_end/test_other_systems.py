@@ -11,7 +11,7 @@ from functools import partial
 import pytest
 
 from fofoca.functions.payload import PYTHON_VERSION
-from tests.downloads import PYTHON_IMAGES
+from tests.downloads import PYTHON_IMAGE
 from tests.end_to_end.command_line import eventually, stop
 from tests.end_to_end.test_python_client import publish_wheel
 from tests.other_systems.laptop import ROOT, laptop
@@ -31,10 +31,9 @@ def login(fofoca):
 
 @pytest.fixture(scope="module")
 def python_image(fofoca, login):
-    for name, image in PYTHON_IMAGES.items():
-        if not image.path.exists():
-            pytest.skip(image.skip_reason)
-        fofoca.ok("image", "import", name, image.path, timeout_s=300)
+    if not PYTHON_IMAGE.path.exists():
+        pytest.skip(PYTHON_IMAGE.skip_reason)
+    fofoca.ok("image", "import", f"python:{PYTHON_VERSION}", PYTHON_IMAGE.path, timeout_s=300)
 
 
 def logged_in(system, login, tmp_path_factory):

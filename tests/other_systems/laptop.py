@@ -15,10 +15,13 @@ from pathlib import Path
 
 import pytest
 
-from tests.downloads import WINDOWS_PYTHON, WINDOWS_VERSION
+from fofoca.functions.payload import PYTHON_VERSION
+from tests.downloads import WINDOWS_PYTHON
 from tests.waiting import HANG_S
 
 ROOT = Path(__file__).parents[2]
+WINDOWS_BUILD = Path(os.environ.get("FOFOCA_TEST_WINDOWS_PYTHON") or WINDOWS_PYTHON.path)
+"""A directory with python.exe."""
 
 
 @dataclass
@@ -67,8 +70,8 @@ def laptop(system: str, home: Path) -> Iterator[Laptop]:
     if system != "windows":
         yield Laptop(system, [sys.executable], variables)
         return
-    if shutil.which("wine") is None or not WINDOWS_PYTHON.path.exists():
-        pytest.skip("Wine or Python for Windows is missing; `make test-windows` installs them")
+    if shutil.which("wine") is None or not WINDOWS_BUILD.exists():
+        pytest.skip("Wine or Python for Windows is missing; see `make test-windows` in tests/README.md")
     variables |= {"WINEPREFIX": str(home / "wine"), "WINEDEBUG": "-all"}
     variables["WINEDLLOVERRIDES"] = "mscoree,mshtml="  # Wine would download them.
     _install_for_windows(home / "python")
@@ -85,11 +88,11 @@ def laptop(system: str, home: Path) -> Iterator[Laptop]:
 
 
 def _install_for_windows(python: Path) -> None:
-    shutil.copytree(WINDOWS_PYTHON.path, python)
+    shutil.copytree(WINDOWS_BUILD, python)
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())
     target = python / "Lib/site-packages"
     install = [Path(sys.executable).with_name("uv"), "pip", "install", "--quiet", f"--python={sys.executable}"]
-    install += ["--python-platform=windows", f"--python-version={WINDOWS_VERSION}", f"--target={target}"]
+    install += ["--python-platform=windows", f"--python-version={PYTHON_VERSION}", f"--target={target}"]
     # Later builds of cryptography need a library that Wine 8 lacks.
     subprocess.run([*install, *project["project"]["dependencies"], "cryptography<43"], check=True)
     for package in ("cluster", "fofoca", "fofoca_cli", "node", "scheduler", "sim"):
