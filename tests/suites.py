@@ -93,6 +93,7 @@ REAL_PATHS = (
     "end_to_end/test_shared_files_lab.py",
     "end_to_end/test_task_ranges.py",
     "end_to_end/test_twin_directories.py",
+    "end_to_end/test_without_features.py",
     # Slurm
     "fofoca_cli/support/test_command_server.py::test_command_is_not_repeated",
     "fofoca_cli/support/test_command_server.py::test_launcher_sends_nothing",

@@ -15,15 +15,17 @@ node/agent/assembly.py constructs the components.
 import os
 import signal
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from functools import cache, partial
 from math import inf
 from pathlib import Path
-from typing import cast
+from typing import Any, cast
 
 import trio
 
 from cluster.replication.failover import failover_states
+from fofoca.api import Request
+from node import features
 from node.agent import api_setup
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
@@ -50,7 +52,6 @@ from node.agent.subsystems import (
     monitoring,
     power,
     problems,
-    snapshots,
     volumes,
     workloads,
 )
@@ -82,7 +83,7 @@ from node.ledger.row_check import check_rows
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from node.ledger.witness import WitnessedLedger
 from node.network.remote.task_names import serve_locations
-from node.operations.runner import Send
+from node.operations.runner import Caller
 from node.peers.events.log import EventSink
 from node.peers.gossip import DISKLESS_KEY, HOST_ID_KEY, STATE_NAMES, WAITING_KEY, GossipService
 from node.store.store import Store
@@ -100,6 +101,8 @@ LEASE_VOTES_S = 0.2
 STOP_TIMEOUT_S = 2.0
 FINAL_RESPONSE_GRACE_S = 1.0
 """Time that a failover agent gets to finish its open requests once it is no longer needed."""
+
+FEATURES = features.import_each("start")
 
 log = logs.get("agent")
 
@@ -355,7 +358,7 @@ class Agent:
                 if cordon:
                     parts.driver.post(cordon)
             self._connect(base, parts, identity, nursery)
-            await self._serve(base, parts, Wiring(nursery))
+            await self._serve(base, parts, nursery)
             await self._leave_cluster(parts, base.gossip)
             nursery.cancel_scope.cancel()
 
@@ -478,27 +481,28 @@ class Agent:
         nursery.start_soon(self._assembly.containers.install_user_programs)
         nursery.start_soon(self._failover_manager(base).run)
 
-    def _start_features(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts, send: Send) -> None:
+    def _start_components(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+        for feature in FEATURES:
+            feature.start(wiring, base, parts)
         hosts.start(wiring, base, parts)
-        jobs.start(wiring, self._config, base, parts, self._location)
-        jobs.start_forecasts(wiring, self._config, base, parts, self._edges.compute_forecast)
-        access.start(wiring, self._config, base)
+        jobs.start(wiring, base, parts)
+        jobs.start_forecasts(wiring, base, parts)
+        access.start(wiring, base)
         images.start(wiring, base, parts, self._managed_etcd)
-        backups = volumes.start(wiring, self._config, base, parts, self._directory.backups, self._edges.restic, send)
-        cluster_snapshots = snapshots.start(wiring, self._config, base, parts, self._location, backups)
+        volumes.start(wiring, base, parts)
         monitoring.start(wiring, base, parts)
-        problems.start(wiring, self._config, base, parts, backups, cluster_snapshots)
-        run_program = self._edges.run_power_program
-        needs = power.start(wiring, self._config.power, base, parts, backups, self._location, run_program)
+        problems.start(wiring, base, parts)
+        needs = power.start(wiring, base, parts)
         workloads.start(wiring, base, parts, needs.needed)
-        if not self._failover_host:
-            workloads.start_ingress(wiring, base, parts, self._edges.caddy(self._directory.ingress))
 
-    async def _serve(self, base: BaseParts, parts: SchedulerParts, wiring: Wiring) -> None:
-        services = api_setup.services(self._config, base, parts, self._assembly.api_address, self._location)
+    async def _serve(self, base: BaseParts, parts: SchedulerParts, nursery: trio.Nursery) -> None:
+        async def send(caller: Caller, request: Request) -> tuple[Any, Sequence[str]]:
+            return await api_setup.send_delegated(load, caller, request)
+
+        wiring = Wiring(nursery, self._config, self._edges, self._location, send)
+        self._start_components(wiring, base, parts)
+        services = api_setup.services(wiring, base, parts, self._assembly.api_address)
         load = api_setup.application(services, wiring.api)
-        send = partial(api_setup.send_delegated, load)
-        self._start_features(wiring, base, parts, send)
         listening = self._listening(base.gossip)
         async with trio.open_nursery() as serving:
             await serving.start(serve, load, partial(serve_calls, services), listening)

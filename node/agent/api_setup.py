@@ -17,6 +17,7 @@ from node.agent import plain_processes
 from node.agent.containers import NodeContainers
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.submit_rule import RuleProcess
+from node.agent.subsystems.wiring import Wiring
 from node.api.framework.auth import Authenticator
 from node.api.framework.cluster_certificates import ClusterCertificates
 from node.api.framework.encryption import Encryption
@@ -27,6 +28,7 @@ from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base import lab_hints
 from node.base.version import version
 from node.config.agent import AgentConfig
+from node.driver.ingress import Ingress
 from node.driver.recorded_homes import RecordedHomes
 from node.host.accounts import account_of
 from node.ledger.factory import read_home
@@ -41,13 +43,9 @@ from scheduler.model.notice import Notice, NoticeKind
 lazy from node.api.framework import forwarded_requests
 
 
-def services(
-    config: AgentConfig, base: BaseParts, parts: SchedulerParts, address: str, location: RecordLocator
-) -> Services:
-    """Return the components that all routes share.
-
-    `address` is the API's own address. `location` determines where the ledgers of home nodes are stored.
-    """
+def services(wiring: Wiring, base: BaseParts, parts: SchedulerParts, address: str) -> Services:
+    """Return the components that all routes share. `address` is the API's own address."""
+    config = wiring.config
     api = config.api
     return Services(
         node=config.node_name,
@@ -56,11 +54,11 @@ def services(
         version=version(),
         address=address,
         authenticator=_authenticator(base, parts),
-        admission=_admission_rules(config, base, parts),
+        admission=_admission_rules(config, base, parts, wiring.ingress),
         peers=base.peers,
         hosts=parts.hosts,
         homes=parts.homes,
-        recorded=_recorded_homes(config, base, parts, location),
+        recorded=_recorded_homes(config, base, parts, wiring.location),
         events=base.events,
         jobs=parts.home,
         services=parts.services.control,
@@ -76,7 +74,7 @@ def services(
     )
 
 
-def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts) -> AdmissionRules:
+def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts, ingress: Ingress) -> AdmissionRules:
     admin_account = account_of(config.host.admin_uid) if config.host.admin_uid else None
     scheduling = config.scheduler
     rule = None
@@ -97,7 +95,7 @@ def _admission_rules(config: AgentConfig, base: BaseParts, parts: SchedulerParts
         lab_image=lab_hints.default_image(),
         check_notify=parts.notifier.check,
         notify_warning=parts.notifier.warning,
-        ingress=parts.ingress,
+        ingress=ingress,
         submit_rule=rule.apply if rule is not None else None,
     )
 

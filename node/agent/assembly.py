@@ -63,7 +63,6 @@ from node.driver.outbox import Outbox
 from node.driver.run_claims import RunClaims
 from node.driver.service_control import ServiceControl
 from node.driver.usage_copies import UsageCopies
-from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
 from node.files.removals import Removals
 from node.files.store import FileStore
@@ -443,7 +442,11 @@ class Assembly:
         sessions = self._exec_sessions(base, runner)
         sites = self._sites(base, driver, home, sessions, record, homes, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
-        ingress = IngressDirectory(base.store, base.credentials, machine)
+        access = self._cluster_access(base, machine, node_services)
+        config = self._config
+        notifier = Notifier(
+            self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs, access
+        )
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
@@ -456,7 +459,7 @@ class Assembly:
             publish=GossipThrottle(base.gossip.set_state, nursery).publish,
             set_timelines=base.members.set_timelines,
             events=base.events.local,
-            notifier=self._notifier(base, machine, node_services, ingress),
+            notifier=notifier,
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
@@ -478,7 +481,7 @@ class Assembly:
             meter=meter,
             memory=memory,
             disk=self.containers.disk_watch(base, services.output),
-            notifier=handlers.notifier,
+            notifier=notifier,
             load=LoadHistory(self._directory.load, machine, base.gossip),
             hourly_usage=hourly_usage,
             files=files,
@@ -487,7 +490,7 @@ class Assembly:
             host_removal=HostRemoval(base.hosts, usage_copies, driver, read_ledger, home.archive),
             hosts=hosts,
             homes=homes,
-            ingress=ingress,
+            cluster_access=access,
         )
 
     @staticmethod
@@ -539,23 +542,18 @@ class Assembly:
         links = base.network.links.values() if base.network is not None else ()
         return tuple(str(ip_interface(gateway).network) for gateways in links for gateway in gateways)
 
-    def _notifier(
-        self, base: BaseParts, machine: Scheduler, services: NodeServices, ingress: IngressDirectory
-    ) -> Notifier:
-        config = self._config
-        access = ClusterAccess(
+    def _cluster_access(self, base: BaseParts, machine: Scheduler, services: NodeServices) -> ClusterAccess:
+        return ClusterAccess(
             host=self._failover_host or self._name,
             pools=self.container_pools(base),
-            settings=settings_of(config),
+            settings=settings_of(self._config),
             network=base.network,
             machine=machine,
             gossip=base.gossip,
             peers=base.peers,
             hosts=base.hosts,
             services=services,
-            ingress=ingress,
         )
-        return Notifier(self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs, access)
 
     def _exec_sessions(self, base: BaseParts, runner: AllocationRunner) -> ExecSessions:
         return ExecSessions(base.runtime, self._directory.run / "sessions", runner.freezer, base.tokens.is_revoked)

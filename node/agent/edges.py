@@ -8,8 +8,6 @@ from node.base.operator_programs import run_operator_program
 from node.containers.runtime.factory import RuntimeKind, open_runtime
 from node.containers.runtime.runtime import Runtime
 from node.driver.start_forecasts import ComputeForecast, compute_in_child
-from node.features.backup.volumes.restic import Restic
-from node.features.ingress.caddy_process import CaddyProcess
 from node.ledger.managed_etcd.etcd_process import EtcdProcess
 
 RunProgram = Callable[[Sequence[str], Mapping[str, str], float], Awaitable[str]]
@@ -17,15 +15,18 @@ RunProgram = Callable[[Sequence[str], Mapping[str, str], float], Awaitable[str]]
 
 @dataclass(frozen=True, slots=True)
 class Edges:
-    """The runtime, etcd, restic, Caddy, the forecast and the power programs. tests/simulation substitutes each."""
+    """The runtime, etcd, the forecast and the operator's programs. tests/simulation substitutes each."""
 
     open_runtime: Callable[[RuntimeKind, Path, str, Sequence[str]], Awaitable[Runtime]]
     etcd: type[EtcdProcess]
-    restic: type[Restic]
-    caddy: type[CaddyProcess]
     compute_forecast: ComputeForecast
     run_power_program: RunProgram
     run_home_program: RunProgram = run_operator_program
+    substitutes: Mapping[type, type] = frozendict()
+    """The replacements for the classes through which features run their programs, such as restic and Caddy."""
+
+    def program[T](self, kind: type[T]) -> type[T]:
+        return self.substitutes.get(kind, kind)
 
 
-INSTALLED = Edges(open_runtime, EtcdProcess, Restic, CaddyProcess, compute_in_child, run_operator_program)
+INSTALLED = Edges(open_runtime, EtcdProcess, compute_in_child, run_operator_program)

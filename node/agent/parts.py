@@ -4,6 +4,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from node.agent.actions import ActionHandlers
+from node.agent.notify.cluster_access import ClusterAccess
 from node.agent.notify.notifier import Notifier
 from node.agent.services import NodeServices
 from node.agent.sites import NodeSites
@@ -27,7 +28,6 @@ from node.driver.load_history import LoadHistory
 from node.driver.members import Members
 from node.driver.usage import UsageMeter
 from node.driver.usage_copies import UsageCopies
-from node.features.ingress.directory import IngressDirectory
 from node.files.exchange import FileExchange
 from node.host.device_watch import DeviceWatch
 from node.host.inventory import Inventory
@@ -118,4 +118,4 @@ class SchedulerParts:
     host_removal: HostRemoval
     hosts: Hosts
     homes: Homes
-    ingress: IngressDirectory
+    cluster_access: ClusterAccess

@@ -11,12 +11,12 @@ import shutil
 from contextlib import suppress
 from pathlib import Path
 
+from node import features
 from node.agent import network
 from node.agent.data_directory import DataDirectory
 from node.base.errors import InvalidValue
 from node.config.agent import AgentConfig
 from node.containers.runtime.lxc.paths import LXC_LOCKS
-from node.features.ingress.caddy_process import CaddyProcess
 from node.host.cgroups import Cgroups
 from node.host.mounts import mount_calls
 from node.host.mounts.mount_calls import list_mount_points
@@ -37,7 +37,7 @@ def remove_from_host(config: AgentConfig) -> None:
     """
     root = Path(config.data_dir).resolve()
     LocalMember(config, config.data_dir).process.stop()
-    CaddyProcess(DataDirectory(config.data_dir).ingress).remove()
+    _remove_features(DataDirectory(config.data_dir))
     network.remove(config, config.data_dir)
     for mount_point in reversed(_mounts_below(root)):
         mount_calls.detach(mount_point)
@@ -57,7 +57,7 @@ def leave(config: AgentConfig, *, forget: bool) -> None:
     if not directory.was_used:
         return
     LocalMember(config, config.data_dir).wipe()
-    CaddyProcess(directory.ingress).remove()
+    _remove_features(directory)
     network.remove(config, config.data_dir)
     if forget and config.ledger.kind == "sqlite" and _is_without_jobs(directory.ledger):
         for pattern in IDENTITY_FILES:
@@ -74,3 +74,8 @@ def _is_without_jobs(ledger: Path) -> bool:
 
 def _mounts_below(root: Path) -> list[Path]:
     return [Path(mount_point) for mount_point in list_mount_points() if mount_point.startswith(f"{root}/")]
+
+
+def _remove_features(directory: DataDirectory) -> None:
+    for feature in features.import_each("removal"):
+        feature.remove(directory)

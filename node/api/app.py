@@ -7,10 +7,9 @@ from starlette.responses import RedirectResponse, Response
 from starlette.routing import Route, Router
 from starlette.types import ASGIApp, Receive, Scope, Send
 
-from node.api import console, openapi
+from node import features
+from node.api import openapi
 from node.api.cluster import (
-    backup,
-    console_logins,
     events,
     high_availability,
     hourly,
@@ -25,11 +24,11 @@ from node.api.cluster import (
     users,
     version,
 )
-from node.api.cluster.metrics import Monitoring, NodeCollector
+from node.api.cluster.metrics import Monitoring
 from node.api.framework import forward, forwarded_requests, problems
 from node.api.framework.providers import Providers
 from node.api.framework.request import FORWARDED, EncryptedEndpoint, read_body
-from node.api.framework.routes import CALLS, ROUTES, Receiver, Resource
+from node.api.framework.routes import CALLS, PAGES, ROUTES, Receiver, Resource
 from node.api.framework.rpc import MEDIA_TYPE, execute_call
 from node.api.framework.services import Services
 from node.api.jobs import (
@@ -47,7 +46,7 @@ from node.api.jobs import (
     workflow_list,
     workflows,
 )
-from node.api.operations import containers, drains, projects, rebalances, tracking, volume_backups
+from node.api.operations import containers, drains, projects, rebalances, tracking
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
 from node.api.tasks import (
     exec_sessions,
@@ -59,22 +58,22 @@ from node.api.tasks import (
     task_logs,
     task_usage,
 )
-from node.api.workloads import ingress, schedules, service_routes, sites
+from node.api.workloads import schedules, service_routes, sites
 from node.base.errors import NotFound
 from node.peers.connections import RPC_PATH
 from node.peers.joining.invitation import PATH as JOIN_PATH
 
 __all__ = ["ROUTES", "RPC_PATH", "build"]
 
+features.import_each("routes")
+
 
 def build(services: Services, providers: Providers) -> ASGIApp:
     """Build the ASGI application and register its RPC handlers with `services.peers`."""
     routes = [Route(RPC_PATH, EncryptedEndpoint(partial(_serve_call, services)))]
     routes += [Route(path, Resource(services, providers, methods)) for path, methods in ROUTES.items()]
-    open_session = partial(providers.bind(console_logins.open_session), services)
-    routes.append(Route(console_logins.SESSION_PATH, EncryptedEndpoint(open_session)))
-    routes += console.routes()
-    monitoring = Monitoring(services, providers.bind(NodeCollector)(services))
+    routes += [*pages(services, providers) for pages in PAGES]
+    monitoring = Monitoring(services, providers)
     routes += [
         Route(openapi.PATH, openapi.endpoint(services.version)),
         Route(JOIN_PATH, EncryptedEndpoint(partial(providers.bind(joining.join), services))),

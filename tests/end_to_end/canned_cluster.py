@@ -17,8 +17,8 @@ import msgspec
 
 from cluster.problems.facts import Facts, HostFacts, Workload
 from cluster.problems.rules import find_problems
-from node.api.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
 from node.driver.trends import SPANS
+from node.features.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
 from tests.end_to_end.canned_overviews import STEPS, WORKFLOW, overview, search, timeline, workflow
 from tests.end_to_end.canned_workloads import workloads
 

@@ -15,6 +15,8 @@ from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.restarts import Restarts, is_operator_error
 from node.base.errors import first_leaf
 from node.config.agent import AgentConfig, from_tables
+from node.features.backup.volumes.restic import Restic
+from node.features.ingress.caddy_process import CaddyProcess
 from node.security.keys import ClusterKeys, read_keys
 from tests.simulation.edges.disk import Disk
 from tests.simulation.edges.etcd_server import EtcdServer, SimulatedEtcdProcess
@@ -31,7 +33,13 @@ API_PORT = 8642
 GOSSIP_PORT = 7946
 RESTART_S = 2.0
 POLL_S = 0.25
-EDGES = Edges(open_runtime, SimulatedEtcdProcess, SimulatedRestic, SimulatedCaddy, compute_forecast, run_power_program)
+EDGES = Edges(
+    open_runtime,
+    SimulatedEtcdProcess,
+    compute_forecast,
+    run_power_program,
+    substitutes={Restic: SimulatedRestic, CaddyProcess: SimulatedCaddy},
+)
 
 
 @dataclass(frozen=True)

@@ -30,16 +30,16 @@ ORDER = {
     "cluster": "gossip < . < replication | store | problems",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes
-        < ledger | containers | version < driver < operations < gateway | problems < features < api < agent""",
+        < ledger | containers | version < driver < operations < gateway | problems < api < agent < features""",
     "fofoca_cli": "lab < support < slurm < .",
     "node/base": ". < terminal < notation < http < client",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
-    "node/features": "backup | ingress",
+    "node/features": "backup | console | ingress",
     "node/gateway": "sites < proxy",
     "fofoca_cli/slurm": ". < options < output | site_import < commands",
-    "node/api": """schema < framework < console | storage | tasks < jobs < workloads < cluster | operations
+    "node/api": """schema < framework < storage | tasks < jobs < workloads < cluster | operations
         < client_code""",
 }
 # These directories belong to the `fofoca` command, whose other modules are directly in its package.
@@ -180,6 +180,12 @@ def test_pure_packages_use_only_injected_randomness(package: str) -> None:
             ):
                 violations.append(f"{path.relative_to(ROOT)}:{node.lineno} random.{node.attr}")
     assert not violations
+
+
+def test_only_the_commands_for_backups_import_a_feature() -> None:
+    """They read backup files and write a data directory, without an agent. The layers cover the agent's modules."""
+    imported = {name for path in modules("fofoca_cli") for _, name in imports(path) if name.startswith("node.features")}
+    assert {name.split(".")[2] for name in imported} == {"backup"}
 
 
 def test_http_client_library_has_few_importers() -> None:

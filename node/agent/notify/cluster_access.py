@@ -14,7 +14,7 @@ from node.agent.notify.errors import DeliveryError
 from node.agent.services import NodeServices
 from node.base.errors import NodeError
 from node.driver.host_list import HostList
-from node.features.ingress.directory import IngressDirectory
+from node.driver.ingress import Ingress
 from node.host.addresses import Address, Network, host_addresses
 from node.network.container_network import ContainerNetwork
 from node.network.local_networks import NetworkSettings
@@ -49,7 +49,6 @@ class ClusterAccess:
         peers: Peers,
         hosts: HostList,
         services: NodeServices,
-        ingress: IngressDirectory,
     ) -> None:
         self._host = host
         self._is_routed = settings.routed
@@ -60,7 +59,7 @@ class ClusterAccess:
         self._peers = peers
         self._hosts = hosts
         self._services = services
-        self._ingress = ingress
+        self.ingress = Ingress()
         self._own_pools = pools
         peers.register(IS_OPEN, self._on_is_open)
 
@@ -123,7 +122,7 @@ class ClusterAccess:
             # Other nodes have routes only to the default network.
             is_reachable = self._hosts.holder(sender) == self._host or _contains(self._network.local_pools, address)
             return is_reachable and attachment is not None and attachment.owner == owner
-        if port in INGRESS_PORTS and self._peers.name in self._ingress.current_reports():
+        if port in INGRESS_PORTS and self.ingress.is_running_on(self._peers.name):
             return True
         return self._is_published(port, is_ipv6=address.version == 6)
 

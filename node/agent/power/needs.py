@@ -5,10 +5,8 @@ from cluster.replication.model import NO_STATUS, HostView
 from cluster.replication.planner import MEMBERS
 from cluster.replication.sleeping_hosts import hosts_for_etcd
 from node.agent.parts import BaseParts, SchedulerParts
+from node.agent.subsystems.wiring import Wiring
 from node.driver.power_records import IN_USE_NOTE, NOTE_KEY
-from node.features.backup.volumes.automatic import hosts_needed
-from node.features.backup.volumes.catalogue import BackupCatalogue
-from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.ledger.managed_etcd.high_availability import SLEEPY
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
@@ -18,15 +16,12 @@ from scheduler.model.power import PowerRequest, PowerState
 class HostNeeds:
     """This node's view of the reasons that keep hosts awake."""
 
-    def __init__(
-        self, base: BaseParts, parts: SchedulerParts, backups: BackupCatalogue, locator: RecordLocator
-    ) -> None:
+    def __init__(self, wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+        self._wiring = wiring
         self._base = base
         self._hosts = parts.hosts
         self._machine = parts.driver.machine
-        self._ingress = parts.ingress
-        self._backups = backups
-        self._locator = locator
+        self._locator = wiring.location
         self._power = base.hosts.power
         self._statuses = HaStatusTable(base.gossip)
 
@@ -39,7 +34,7 @@ class HostNeeds:
         names = records.names()
         if self._base.version_monitor.is_upgrading():
             return dict.fromkeys(names, "the cluster is being upgraded")
-        reasons = hosts_needed(self._backups)
+        reasons = {**find() for find in self._wiring.needed_hosts}
         for name in names:
             note = self._base.gossip.state_of(name).get(NOTE_KEY)
             record = self._power.all.get(name)
@@ -52,13 +47,7 @@ class HostNeeds:
 
     def duties(self) -> dict[str, str]:
         """Return the reasons that also forbid a sleep by hand, because only an operator can move these duties."""
-        duties = dict.fromkeys(self._ingress.settings.nodes, "it runs the ingress")
-        for key, policy in self._backups.policies.items():
-            if policy.is_automatic or self._backups.is_opted_out(key):
-                continue
-            for name in filter(None, (self._backups.writer(key), *self._backups.nodes(key))):
-                duties[name] = "it has a volume with backups, or stores such backups"
-        return duties
+        return {**find() for find in self._wiring.duties}
 
     def costs(self) -> dict[str, int]:
         return self._machine.costs_of_staying_awake(self.duties())

@@ -11,22 +11,16 @@ import trio
 
 from cluster.host_status import HostStatus
 from cluster.problems.facts import (
-    BackupShortfall,
     Facts,
     HaFacts,
     HostFacts,
-    HostName,
     LocalFacts,
     LostVolume,
-    SnapshotFacts,
     Workload,
 )
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.problems.local_facts import LocalFactsPublisher
-from node.features.backup.snapshots import ClusterSnapshots
-from node.features.backup.volumes import shortfalls
-from node.features.backup.volumes.catalogue import DAMAGE_ALERT_S, BackupCatalogue
-from node.features.ingress.documents import host_names, node_problems
+from node.agent.subsystems.wiring import Wiring
 from node.network.peer_networks import KEY as NETWORK_KEY
 from node.network.remote.status import overlapping_nodes
 from node.problems.problem_list import state_for_clients
@@ -38,10 +32,9 @@ from scheduler.placement.requirements import FAILOVER_LABEL, HOMES_DIFFERENCE, v
 
 @dataclass(frozen=True)
 class FactSources:
+    wiring: Wiring
     base: BaseParts
     parts: SchedulerParts
-    backups: BackupCatalogue
-    snapshots: ClusterSnapshots
     local: LocalFactsPublisher
     receivers: Receivers
 
@@ -50,12 +43,11 @@ class FactSources:
         statuses = parts.hosts.statuses()
         networks = {each.name: base.gossip.state_of(each.name).get(NETWORK_KEY, b"") for each in base.gossip.members()}
         services = self._services_by_state()
-        snapshots = self.snapshots.status()
         local = self.local.of_all_agents()
         ha = HaFacts()
         if base.protection is not None:
             ha = msgspec.convert(base.protection.status(), HaFacts, from_attributes=True)
-        return Facts(
+        facts = Facts(
             unix_s=time.time(),
             hosts=[self._host(name, status) for name, status in statuses.items() if not status.is_removed],
             local=local,
@@ -67,14 +59,11 @@ class FactSources:
             degraded_services=services["degraded"],
             failing_schedules=list(self._failing_schedules()),
             lost_volumes=list(self._lost_volumes(local)),
-            backups=list(self._backup_shortfalls()),
-            snapshots=SnapshotFacts(
-                has_other_copy=snapshots.has_other_copy, failure=snapshots.failure, is_late=snapshots.is_late
-            ),
-            ingress_errors=node_problems(parts.hosts, parts.ingress),
-            host_names=list(self._host_names()),
             receiver_errors=self.receivers.errors(),
         )
+        for add_facts in self.wiring.fact_sources:
+            facts = add_facts(facts)
+        return facts
 
     def _host(self, name: str, status: HostStatus) -> HostFacts:
         state = status.state
@@ -123,24 +112,7 @@ class FactSources:
             has_failed = host.state == "failed" and not host.is_removed
             is_missing = (volume.node, volume.key) in missing
             if host.is_removed or has_failed or is_missing:
-                has_backup = self.backups.latest(volume.key) is not None
-                yield LostVolume(_volume(volume.key), volume.node, has_backup, has_failed, is_missing)
-
-    def _backup_shortfalls(self) -> Iterator[BackupShortfall]:
-        for shortfall in shortfalls.find(self.backups):
-            yield BackupShortfall(shortfall.kind, _volume(shortfall.key, shortfall.reason))
-        for key, _ in self.backups.policies.items():
-            status = self.backups.status(key)
-            if time.time() - status.damage_unix_s < DAMAGE_ALERT_S:
-                yield BackupShortfall("damaged", _volume(key, status.damage))
-
-    def _host_names(self) -> Iterator[HostName]:
-        if self.parts.ingress.settings.nodes:
-            for route in host_names(self.parts.ingress, ""):
-                if route.service:
-                    yield msgspec.convert(route, HostName, from_attributes=True)
-
-
-def _volume(key: str, cause: str = "") -> Workload:
-    owner, _, name = key.partition("/")
-    return Workload(owner, name, cause)
+                has_backup = self.wiring.backups.latest_unix_s(volume.key) is not None
+                yield LostVolume(
+                    Workload(volume.owner, volume.name, ""), volume.node, has_backup, has_failed, is_missing
+                )

@@ -1,1 +1,1 @@
-"""Each module starts one feature's background tasks, and supplies the components for its routes and calls."""
+"""Each module starts one subsystem's background tasks, and supplies the components for its routes and calls."""

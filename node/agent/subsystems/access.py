@@ -5,8 +5,6 @@ from itertools import chain
 
 from node.agent.parts import BaseParts
 from node.agent.subsystems.wiring import Wiring
-from node.api.framework.login_codes import LoginCodes
-from node.config.addresses import is_loopback
 from node.config.agent import AgentConfig
 from node.ledger.managed_etcd.ha_status import HaStatusTable
 from node.network.peer_networks import KEY as NETWORK_CARD
@@ -20,7 +18,7 @@ from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 
 
-def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
+def start(wiring: Wiring, base: BaseParts) -> None:
     def apply_new_keys() -> None:
         reencrypt(base.store)
         if base.protection is not None:
@@ -32,10 +30,7 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts) -> None:
     wiring.nursery.start_soon(base.strictness.pass_on, base.version, base.members.alive)
     wiring.api.add(TokenRegistry, base.tokens)
     wiring.api.add(KeyRotation, base.key_rotation)
-    wiring.api.add(Invitations, _invitations(config, base.gossip))
-    uses_tls = config.api.tls_cert is not None or not is_loopback(config.node.address or config.api.host)
-    login_codes = LoginCodes(base.gossip.key_ring, session_s=config.api.console_session_s, uses_tls=uses_tls)
-    wiring.api.add(LoginCodes, login_codes)
+    wiring.api.add(Invitations, _invitations(wiring.config, base.gossip))
     wiring.api.add(StoredSecrets, base.secrets)
     wiring.api.add(Suspensions, base.suspensions)
 

@@ -11,18 +11,16 @@ from cluster.replication.planner import quorum
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.subsystems.wiring import Wiring
 from node.base.supervision import start_supervised
-from node.config.agent import AgentConfig
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.driver import host_work
 from node.driver.archiver import Archiver
 from node.driver.dependency_service import DependencyService
-from node.driver.start_forecasts import ComputeForecast, StartForecasts
+from node.driver.start_forecasts import StartForecasts
 from node.history.archive import JobArchive
 from node.history.catalogue import Catalogue
 from node.history.segments import Segments
 from node.ledger.factory import read_home
-from node.ledger.home_record import RecordLocator
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
 
 
@@ -34,7 +32,7 @@ async def open_archive(directory: Path, base: BaseParts) -> JobArchive:
     return JobArchive(catalogue, segments)
 
 
-def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator) -> None:
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     nursery = wiring.nursery
     parts.usage_copies.follow()
     nursery.start_soon(parts.usage_copies.run)
@@ -45,28 +43,25 @@ def start(wiring: Wiring, config: AgentConfig, base: BaseParts, parts: Scheduler
     )
     host_work.serve(parts.driver.machine, base.peers)
     nursery.start_soon(dependencies.run, parts.files, base.key_rotation)
-    nursery.start_soon(parts.handlers.run_claims.run, locator)
+    nursery.start_soon(parts.handlers.run_claims.run, wiring.location)
     nursery.start_soon(parts.exec_sessions.run)
     nursery.start_soon(parts.notifier.run)
-    _start_archiving(config, base, parts, locator, wiring)
+    _start_archiving(wiring, base, parts)
     wiring.copiers.append(parts.files.hand_over)
     wiring.api.add(ExecSessions, parts.exec_sessions)
     wiring.api.add(LogReader, parts.runner.logs)
 
 
-def start_forecasts(
-    wiring: Wiring, config: AgentConfig, base: BaseParts, parts: SchedulerParts, compute: ComputeForecast
-) -> None:
-    forecasts = StartForecasts(
-        parts.driver.machine, base.peers, parts.home.archive, compute, is_enabled=config.api.expected_starts
-    )
+def start_forecasts(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+    compute, is_enabled = wiring.edges.compute_forecast, wiring.config.api.expected_starts
+    forecasts = StartForecasts(parts.driver.machine, base.peers, parts.home.archive, compute, is_enabled=is_enabled)
     start_supervised(wiring.nursery, forecasts.run)
     wiring.api.add(StartForecasts, forecasts)
 
 
-def _start_archiving(
-    config: AgentConfig, base: BaseParts, parts: SchedulerParts, locator: RecordLocator, wiring: Wiring
-) -> None:
+def _start_archiving(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+    config, locator = wiring.config, wiring.location
+
     def goal() -> Goal:
         """Request as many copies as etcd writes before it confirms a change."""
         members = len(locator.now.members) if isinstance(locator, ManagedLocator) else 0

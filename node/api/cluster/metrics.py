@@ -6,7 +6,7 @@ That also bounds the number of series.
 
 import time
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import asdict
 
 import trio
@@ -15,27 +15,32 @@ from starlette.responses import JSONResponse, Response
 lazy from prometheus_client import ProcessCollector
 lazy from prometheus_client.exposition import choose_encoder
 lazy from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
-lazy from prometheus_client.registry import CollectorRegistry
+lazy from prometheus_client.registry import Collector, CollectorRegistry
 
 from cluster.host_status import REACHABLE_STATES, SLEEP_STATES, STATES
 from cluster.problems.model import Kind
-from cluster.volume_backups import BackupState
 from node.api.framework import node_documents
+from node.api.framework.providers import Providers
 from node.api.framework.services import Services
 from node.driver.timings import Histogram, MeasureSource
-from node.features.backup.volumes.runner import VolumeBackups
-from node.features.ingress.directory import IngressDirectory
-from node.features.ingress.documents import host_names, node_problems
 from node.host.inventory import Pressure, read_pressure
 from node.ledger.managed_etcd.high_availability import HighAvailability
 from node.problems.problem_list import ProblemList, state_for_clients
 from node.store.store import Store
 
 SERVICE_STATES = ("healthy", "updating", "degraded", "down", "unproven")
+COLLECTORS: list[Callable[..., Collector]] = []
+"""The classes that collect the metrics for a scrape. Each is created from `Services` and the components it declares."""
 
 
+def collector[Class: Callable[..., Collector]](kind: Class) -> Class:
+    COLLECTORS.append(kind)
+    return kind
+
+
+@collector
 class NodeCollector:
-    """Collects the metrics for one scrape."""
+    """The metrics of this node and of the cluster."""
 
     def __init__(
         self,
@@ -44,23 +49,19 @@ class NodeCollector:
         measures: MeasureSource,
         store: Store,
         protection: HighAvailability | None,
-        backups: VolumeBackups,
-        ingress: IngressDirectory,
         problems: ProblemList,
     ) -> None:
         self._services = services
         self._measures = measures
         self._store = store
         self._protection = protection
-        self._backups = backups
-        self._directory = ingress
         self._problems = problems
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, with names and units that follow Prometheus conventions."""
         services = self._services
         measures = self._measures.read()
-        yield _gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
+        yield gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
         host_pressure = read_pressure()
         yield _pressure("node_pressure_ratio", "a process on the host", host_pressure)
@@ -70,8 +71,6 @@ class NodeCollector:
         yield from self._high_availability()
         yield from self._queue()
         yield from self._service_states()
-        yield from self._volume_backups()
-        yield from self._ingress()
         for name, count in measures.counts.items():
             yield _counter(name, f"{name.replace('_', ' ').capitalize()} since the agent started.", count)
         yield _histogram(
@@ -83,7 +82,7 @@ class NodeCollector:
         for prefix, numbers in (("gossip", measures.gossip), ("door", measures.door)):
             for name, value in numbers.items():
                 if name in GAUGES:
-                    yield _gauge(f"{prefix}_{GAUGES[name]}", f"Current value of {prefix} statistic {name}.", value)
+                    yield gauge(f"{prefix}_{GAUGES[name]}", f"Current value of {prefix} statistic {name}.", value)
                 else:
                     yield _counter(
                         f"{prefix}_{name}", f"Total of {prefix} statistic {name} since the agent started.", value
@@ -98,15 +97,15 @@ class NodeCollector:
         memory_bytes = local_node.allocatable.memory_bytes * local_node.permitted.memory
         for name, help_text in AMOUNTS.items():
             amounts = getattr(local_node, name)
-            yield _gauge(f"node_{name}_cpu_cores", f"Cores that the node {help_text}.", amounts.cpu_milli / 1000)
-            yield _gauge(f"node_{name}_memory_bytes", f"Memory that the node {help_text}.", amounts.memory_bytes)
-        yield _gauge("node_permitted_cpu_cores", "Maximum cores that the node may commit.", cores)
-        yield _gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
-        yield _gauge("node_containers", "Containers on the node.", local_node.containers)
-        yield _gauge("node_accepting", "Whether the node accepts new tasks.", int(local_node.accepting))
-        yield _gauge("node_suspect", "Whether an array recently avoided the node.", int(bool(local_node.suspect)))
-        yield _gauge("node_draining", "Whether the node is draining.", int(local_node.draining))
-        yield _gauge(
+            yield gauge(f"node_{name}_cpu_cores", f"Cores that the node {help_text}.", amounts.cpu_milli / 1000)
+            yield gauge(f"node_{name}_memory_bytes", f"Memory that the node {help_text}.", amounts.memory_bytes)
+        yield gauge("node_permitted_cpu_cores", "Maximum cores that the node may commit.", cores)
+        yield gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
+        yield gauge("node_containers", "Containers on the node.", local_node.containers)
+        yield gauge("node_accepting", "Whether the node accepts new tasks.", int(local_node.accepting))
+        yield gauge("node_suspect", "Whether an array recently avoided the node.", int(bool(local_node.suspect)))
+        yield gauge("node_draining", "Whether the node is draining.", int(local_node.draining))
+        yield gauge(
             "node_unfit",
             "Whether the node reports a problem that prevents some of its work.",
             int(bool(local_node.trouble)),
@@ -123,85 +122,54 @@ class NodeCollector:
     def _cluster(self) -> Iterator[Metric]:
         states = Counter(host.state for host in self._services.hosts.statuses().values())
         help_text = "Number of nodes by state, as seen by this node."
-        yield _labelled_gauge(
+        yield labelled_gauge(
             "state", "members", help_text, {state: states[state] for state in (*STATES, *SLEEP_STATES)}
         )
         yield from self._power()
         help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
-        yield _gauge("unusable_objects", help_text, len(self._store.cache.unusable))
+        yield gauge("unusable_objects", help_text, len(self._store.cache.unusable))
 
     def _power(self) -> Iterator[Metric]:
         hosts = self._services.hosts.records
         records = hosts.power.all.values()
         slept_s = sum(record.total_sleep_s(time.time()) for record in records)
-        yield _gauge("hosts_slept_seconds", "Total time that the cluster's hosts have slept.", slept_s)
+        yield gauge("hosts_slept_seconds", "Total time that the cluster's hosts have slept.", slept_s)
         failed = sum(bool(record.error) for record in records)
-        yield _gauge("hosts_power_failed", "Hosts that could not be switched off or on.", failed)
+        yield gauge("hosts_power_failed", "Hosts that could not be switched off or on.", failed)
         addresses = [profile.gossip_address[0] for profile in map(hosts.profile, hosts.power.off) if profile]
         help_text = "1 for the name and for the address of each host that is switched off on purpose."
         is_asleep = {self._services.node: 0} | dict.fromkeys([*hosts.power.off, *addresses], 1)
-        yield _labelled_gauge("host", "host_asleep", help_text, is_asleep)
+        yield labelled_gauge("host", "host_asleep", help_text, is_asleep)
 
     def _high_availability(self) -> Iterator[Metric]:
         if self._protection is None:
             return
         status = self._protection.status()
         help_text = "Number of additional hosts that can fail without losing a job."
-        yield _gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
-        yield _gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
+        yield gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
+        yield gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
         broken = {self._services.node: 0} | {member.node: int(bool(member.problem)) for member in status.members}
         help_text = "Whether a host is reachable, but its member of the managed etcd cannot run."
-        yield _labelled_gauge("member", "etcd_member_broken", help_text, broken)
+        yield labelled_gauge("member", "etcd_member_broken", help_text, broken)
 
     def _queue(self) -> Iterator[Metric]:
         """Yield the queue metrics. Nodes other than the queue leader report only `queue_leader`."""
         jobs = self._services.jobs
         is_leader = jobs.machine.leader == self._services.node
-        yield _gauge("queue_leader", "Whether this node is the queue leader.", int(is_leader))
+        yield gauge("queue_leader", "Whether this node is the queue leader.", int(is_leader))
         if not is_leader:
             return
         queue_length = jobs.machine.queue_length(trio.current_time())
-        yield _gauge("queue_jobs", "Jobs in the queue.", queue_length.queued)
-        yield _gauge(
+        yield gauge("queue_jobs", "Jobs in the queue.", queue_length.queued)
+        yield gauge(
             "queue_blocked_jobs",
             "Jobs that exceed a limit or that no node can run.",
             queue_length.known - queue_length.queued,
         )
         help_text = "Wait time of the oldest job in the queue."
-        yield _gauge("queue_oldest_wait_seconds", help_text, queue_length.oldest_wait_s)
+        yield gauge("queue_oldest_wait_seconds", help_text, queue_length.oldest_wait_s)
         help_text = "Wait time of the oldest job for which there is free capacity, or 0 if there is none."
-        yield _gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
-
-    def _volume_backups(self) -> Iterator[Metric]:
-        states: Counter[BackupState] = Counter()
-        for volume in self._services.volumes.registry.of(""):
-            state = self._backups.catalogue.state(volume.key)
-            if volume.needs_backups or state is not BackupState.NONE:
-                states[state] += 1
-        help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
-        yield _labelled_gauge(
-            "backup", "volumes", help_text, {backup_state.value: states[backup_state] for backup_state in BackupState}
-        )
-        help_text = "Number of volumes in whose backups damage was found during the last day."
-        yield _gauge("damaged_backup_repositories", help_text, self._backups.catalogue.count_damaged())
-
-    def _ingress(self) -> Iterator[Metric]:
-        directory = self._directory
-        problems = node_problems(self._services.hosts, directory)
-        yield _gauge("ingress_failing_nodes", "Ingress nodes that are unreachable or cannot run Caddy.", len(problems))
-        routes = []
-        if directory.settings.nodes:
-            routes = [route for route in host_names(directory, "") if route.service]
-        failing = {route.host for route in routes if route.problem or route.certificate_error}
-        help_text = "Host names that have a rejected route, or whose last request for a certificate failed."
-        yield _gauge("ingress_failing_host_names", help_text, len(failing))
-        expiring = {route.host for route in routes if route.expires_soon}
-        help_text = "Certificates in use that have expired, or whose renewal is overdue."
-        yield _gauge("ingress_expiring_certificates", help_text, len(expiring))
-        expiries = [route.expires_unix_s for route in routes if route.expires_unix_s]
-        if expiries:
-            help_text = "The time at which the first certificate in use expires."
-            yield _gauge("ingress_certificate_expiry_timestamp_seconds", help_text, min(expiries))
+        yield gauge("queue_startable_wait_seconds", help_text, queue_length.startable_wait_s)
 
     def _service_states(self) -> Iterator[Metric]:
         """Yield the service metrics.
@@ -213,7 +181,7 @@ class NodeCollector:
             "Number of services by state, as seen by this node. down: no instance is ready. "
             "unproven: no instance has ever been ready."
         )
-        yield _labelled_gauge("state", "services", help_text, {state: states[state] for state in SERVICE_STATES})
+        yield labelled_gauge("state", "services", help_text, {state: states[state] for state in SERVICE_STATES})
 
 
 AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has committed", "used": "uses"}
@@ -235,17 +203,17 @@ def _pressure(name: str, waiting: str, percent: Pressure | None) -> Metric:
         shares = {resource: waited / 100 for resource, waited in asdict(percent).items()}
     else:
         shares = {}
-    return _labelled_gauge("resource", name, help_text, shares)
+    return labelled_gauge("resource", name, help_text, shares)
 
 
-def _labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, float]) -> Metric:
+def labelled_gauge(label: str, name: str, help_text: str, values: Mapping[str, float]) -> Metric:
     family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=[label])
     for label_value, value in values.items():
         family.add_metric([label_value], value)
     return family
 
 
-def _gauge(name: str, help_text: str, value: float, labels: Mapping[str, str] | None = None) -> Metric:
+def gauge(name: str, help_text: str, value: float, labels: Mapping[str, str] | None = None) -> Metric:
     family = GaugeMetricFamily(f"fofoca_{name}", help_text, labels=list(labels or ()))
     family.add_metric(list((labels or {}).values()), value)
     return family
@@ -262,14 +230,15 @@ def _histogram(name: str, help_text: str, values: Histogram) -> Metric:
 class Monitoring:
     """The handlers for the three monitoring endpoints."""
 
-    def __init__(self, services: Services, collector: NodeCollector) -> None:
+    def __init__(self, services: Services, providers: Providers) -> None:
         self._services = services
-        self._collector = collector
+        self._collectors = [providers.bind(kind)(services) for kind in COLLECTORS]
 
     async def metrics(self, request: Request) -> Response:
         """Serve GET /metrics in the format that the scraper requests."""
         registry = CollectorRegistry()
-        registry.register(self._collector)
+        for each in self._collectors:
+            registry.register(each)
         ProcessCollector(registry=registry)  # It registers itself.
         encoder, content_type = choose_encoder(request.headers.get("accept", ""))
         return Response(encoder(registry), headers={"content-type": content_type})

@@ -1,4 +1,4 @@
-"""Endpoints for nodes: version, listing, membership, cordon, drain, removal, history and backup."""
+"""Endpoints for nodes: version, listing, membership, cordon, drain, removal and history."""
 
 import time
 from collections import Counter
@@ -6,7 +6,7 @@ from typing import Any
 
 import msgspec
 import trio
-from starlette.responses import Response, StreamingResponse
+from starlette.responses import Response
 
 from node.api.framework import node_documents
 from node.api.framework.forward import JOB_ID_MAX, at_node
@@ -21,11 +21,10 @@ from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
 from node.driver import host_work
 from node.driver.cordons import Cordon
 from node.driver.host_removal import HostRemoval
-from node.features.backup.collector import BackupCollector
-from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
 from node.peers.fan_out import Targets
 from node.peers.gossip import GossipService
+from node.volumes.backups import Backups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import WarningText, as_delay
 from scheduler.model.reduction import Reducer
@@ -96,9 +95,7 @@ async def show(context: RequestContext) -> NodeDocument:
 @route(
     "DELETE /v1/nodes/{name}", status=202, responses=(ResponseType(RemovedDocument, 202),), operators="remove a node"
 )
-async def remove(
-    context: RequestContext, *, removal: HostRemoval, backups: VolumeBackups, images: ImageExchange
-) -> Any:
+async def remove(context: RequestContext, *, removal: HostRemoval, backups: Backups, images: ImageExchange) -> Any:
     """Remove a node whose host is permanently gone. The request is rejected while the host responds.
 
     The removal takes effect at once. If the node's ledger is in etcd, a failover node manages its unfinished jobs.
@@ -176,16 +173,8 @@ def _volume_risks(context: RequestContext, name: str) -> list[Risk]:
     return [Risk(RiskCode.ABANDONED_VOLUMES, danger, remedy)]
 
 
-def _backup_risks(backups: VolumeBackups, name: str) -> list[Risk]:
-    catalogue = backups.catalogue
-    hosts = {*catalogue.hosts(), *catalogue.asleep()}
-    volumes = [
-        key
-        for key, policy in catalogue.policies.items()
-        if catalogue.nodes(key) == [name]
-        # An available volume gets a new automatic backup at once.
-        and not (policy.is_automatic and (catalogue.is_deleted(key) or catalogue.writer(key) in hosts))
-    ]
+def _backup_risks(backups: Backups, name: str) -> list[Risk]:
+    volumes = backups.stored_only_on(name)
     if not volumes:
         return []
     danger = f"{name} holds all backups of these volumes, which are lost: {abbreviate_list(volumes, NAMED_MAX)}."
@@ -352,15 +341,3 @@ def _reduce_snapshot(content: bytes) -> bytes:
     page = msgspec.json.decode(content)
     Reducer(RELEASED_NAMES).reduce(page, NodeSnapshot)
     return msgspec.json.encode(page)
-
-
-@route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
-async def backup(context: RequestContext, *, collector: BackupCollector | None) -> Response:
-    """Return a snapshot of this node's ledger."""
-    services = context.services
-    backups = collector.local_backups() if collector is not None else None
-    if backups is None:
-        raise Conflict(
-            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
-        )
-    return StreamingResponse(await backups.make(for_clients=True), media_type="application/vnd.sqlite3")

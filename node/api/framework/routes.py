@@ -16,6 +16,7 @@ from typing import Any, Concatenate, NamedTuple, get_type_hints
 
 import msgspec
 import trio
+from starlette import routing
 from starlette.requests import ClientDisconnect, Request
 from starlette.responses import Response
 from starlette.types import Receive, Scope, Send
@@ -200,6 +201,16 @@ def call[CallRequest, CallResponse](
 ) -> Callable[[Receiver[CallRequest, CallResponse]], Receiver[CallRequest, CallResponse]]:
     """Register the decorated function as the handler for a call from another node."""
     return partial(CALLS.setdefault, method)
+
+
+type Pages = Callable[[Services, Providers], list[routing.Route]]
+PAGES: list[Pages] = []
+"""The functions that return a feature's paths outside the API, which need no token."""
+
+
+def pages(function: Pages) -> Pages:
+    PAGES.append(function)
+    return function
 
 
 class Resource:

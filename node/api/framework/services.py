@@ -15,6 +15,7 @@ from node.api.framework.auth import Authenticator
 from node.api.framework.job_list_cache import JobListCache
 from node.base.errors import Busy
 from node.driver.host_views import Homes, Hosts
+from node.driver.ingress import Ingress
 from node.history.facets import ArchiveFacets
 from node.peers.events.cluster import ClusterEvents
 from scheduler.model.job import JobSpec
@@ -25,7 +26,6 @@ from scheduler.settings.user_bounds import effective_policy
 lazy from node.driver.home_service import HomeService
 lazy from node.driver.recorded_homes import RecordedHomes
 lazy from node.driver.service_control import ServiceControl
-lazy from node.features.ingress.directory import IngressDirectory
 lazy from node.files.exchange import FileExchange
 lazy from node.operations.runner import Operations
 lazy from node.peers.rpc import Peers
@@ -99,7 +99,7 @@ class AdmissionRules:
     """Raises InvalidValue if the job's recipient is not allowed. The flag is true for operators and host users."""
     notify_warning: Callable[[JobSpec], WarningText | None]
     """Returns a warning if this node cannot send the job's notifications."""
-    ingress: "IngressDirectory"
+    ingress: Ingress
     submit_rule: "Callable[[Submission], Awaitable[Submission | str]] | None" = None
     """Returns the request as the operator's rule has changed it, or the rule's refusal."""
 

@@ -258,7 +258,7 @@ async def _host_names(
         yield []
         return
     warnings: list[WarningText] = []
-    if not ingress.settings.nodes:
+    if not ingress.nodes:
         advice = "no node serves --ingress yet. An operator can run `fofoca ingress set --nodes NODE,...`"
         warnings.append(as_delay(advice))
     # The owner's deployments take turns, so that none relies on a claim that a refusal then withdraws.

@@ -96,7 +96,7 @@ def _published_ports(request: Request, change: Change) -> None:
         return
     request.services.services.check_ports(change.new, operator=request.is_operator)
     ingress = request.services.admission.ingress
-    if not ingress.settings.nodes:
+    if not ingress.nodes:
         return
     # A published port applies to every node, so it would take requests from the ingress nodes.
     for published in change.new.networking.publish:

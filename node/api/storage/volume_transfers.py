@@ -12,7 +12,7 @@ from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.storage.volumes import require_volume
 from node.base.errors import Conflict, InvalidValue, NotFound
-from node.features.backup.volumes.runner import VolumeBackups
+from node.volumes.backups import Backups
 from node.volumes.transfer import CHUNK_BYTES, NO_TRANSFER, Transfer, TransferDocument
 from node.volumes.transfers import VolumeTransfers
 from scheduler.model.errors import OperationNotAllowed
@@ -43,9 +43,7 @@ class TransferBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 @route("POST /v1/volumes/{name}/transfers", OF_USER, responses=STATUS)
-async def start(
-    context: RequestContext, body: TransferBody, *, backups: VolumeBackups, transfers: VolumeTransfers
-) -> Any:
+async def start(context: RequestContext, body: TransferBody, *, backups: Backups, transfers: VolumeTransfers) -> Any:
     """Start to export, import, move, copy, back up or restore a volume. A minute without requests cancels it."""
     services = context.services
     owner = context.owner_named()
@@ -81,11 +79,11 @@ async def start(
 
 
 async def _restore_destination(
-    context: RequestContext, backups: VolumeBackups, body: TransferBody, owner: str, name: str
+    context: RequestContext, backups: Backups, body: TransferBody, owner: str, name: str
 ) -> str:
     """Return the node for a restore. A volume whose host is reachable is restored there, where its tasks are known."""
     volumes = context.services.volumes
-    backups.catalogue.require(f"{owner}/{name}")
+    backups.require(f"{owner}/{name}")
     if context.forwarded:
         return context.services.node
     if body.to and body.node:
@@ -128,7 +126,7 @@ def check_volume_name(field: str, name: str) -> None:
 async def _start(
     context: RequestContext,
     transfers: VolumeTransfers,
-    backups: VolumeBackups,
+    backups: Backups,
     body: TransferBody,
     owner: str,
     name: str,

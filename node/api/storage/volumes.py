@@ -12,7 +12,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.rolling_cache import AGE_HEADER
 from node.api.framework.routes import MISSING, route
 from node.base.errors import Conflict, HostUnreachable, NotFound
-from node.features.backup.volumes.runner import VolumeBackups
+from node.volumes.backups import Backups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.queries.dependencies import SERVICE_KINDS, DataKind
@@ -52,7 +52,7 @@ class VolumeDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 @route("GET /v1/volumes", OWNER, CACHE, headers=MISSING)
-async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> list[VolumeDocument]:
+async def list_volumes(context: RequestContext, *, backups: Backups) -> list[VolumeDocument]:
     """List user volumes. Users see their own, and operators see all."""
     volumes = context.services.volumes
     local_node = context.services.node
@@ -83,10 +83,9 @@ async def list_volumes(context: RequestContext, *, backups: VolumeBackups) -> li
     return [msgspec.structs.replace(documents[volume.key], **backup_fields(backups, volume.key)) for volume in entries]
 
 
-def backup_fields(backups: VolumeBackups, key: str) -> dict[str, Any]:
+def backup_fields(backups: Backups, key: str) -> dict[str, Any]:
     """Return the fields `backup` and `backup_unix_s` for a volume's document."""
-    latest = backups.catalogue.latest(key)
-    return {"backup": backups.catalogue.state(key), "backup_unix_s": latest.unix_s if latest else None}
+    return {"backup": backups.state(key), "backup_unix_s": backups.latest_unix_s(key)}
 
 
 @route(

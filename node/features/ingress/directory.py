@@ -17,6 +17,7 @@ from cluster.certificates import Attempts, Validity
 from cluster.ingress import SITES, IngressSettings, NodeReport, Route, allowed_domains, is_within
 from node.base import logs
 from node.base.errors import Conflict, InvalidValue, NodeError, NotFound, NotPermitted, is_outcome_unknown
+from node.driver.ingress import Ingress
 from node.features.ingress.caddy_config import AccountBinding, Certificate
 from node.store.credentials import Credentials
 from node.store.store import Store
@@ -41,7 +42,7 @@ NAMES_PER_OWNER_MAX = 100
 log = logs.get("ingress")
 
 
-class IngressDirectory:
+class IngressDirectory(Ingress):
     """The ingress objects of the cluster. `names` has the owner of each host name."""
 
     def __init__(self, store: Store, credentials: Credentials, machine: Scheduler) -> None:
@@ -57,6 +58,13 @@ class IngressDirectory:
     @property
     def settings(self) -> IngressSettings:
         return self.stored_settings.get("default") or IngressSettings()
+
+    @property
+    def nodes(self) -> tuple[str, ...]:
+        return self.settings.nodes
+
+    def is_running_on(self, node: str) -> bool:
+        return node in self.current_reports()
 
     @property
     def storage_group(self) -> str:
@@ -95,7 +103,6 @@ class IngressDirectory:
         return routes
 
     def check(self, owner: str, specs: Iterable[JobSpec], *, operator: bool) -> list[str]:
-        """Return the host names in `specs` that are not claimed yet. Raises NotPermitted or Conflict."""
         hosts = sorted({rule.host for spec in specs for rule in spec.deploy.ingress_rules})
         domains = None if operator else allowed_domains(self.settings, owner)
         for host in hosts:
@@ -117,10 +124,7 @@ class IngressDirectory:
 
     @asynccontextmanager
     async def claiming(self, owner: str, hosts: list[str]) -> AsyncIterator[None]:
-        """Claim new host names for the deployment in the block, and withdraw all claims if anything is refused.
-
-        After an unknown outcome the claims stay, because the service may exist.
-        """
+        """After an unknown outcome the claims stay, because the service may exist."""
         try:
             for host in hosts:
                 await self.claim(owner, host)

@@ -26,7 +26,6 @@ from node.api.framework.auth import Authenticator
 from node.api.framework.cluster_certificates import ClusterCertificates
 from node.api.framework.encryption import Encryption
 from node.api.framework.http_server import Load
-from node.api.framework.login_codes import LoginCodes
 from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
@@ -48,6 +47,7 @@ from node.features.backup.collector import BackupCollector
 from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes.runner import VolumeBackups
+from node.features.console.login_codes import LoginCodes
 from node.features.ingress.directory import IngressDirectory
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.sites.directory import SiteDirectory
@@ -74,6 +74,7 @@ from node.store.stored_secrets import StoredSecrets
 from node.store.suspensions import Suspensions
 from node.store.token_registry import TokenRegistry
 from node.version.monitor import VersionMonitor
+from node.volumes.backups import Backups
 from node.volumes.host_config import HostConfig
 from node.volumes.transfers import VolumeTransfers
 from scheduler.core.clock import WallClock
@@ -526,9 +527,7 @@ class FakeTransport:
 
 def _idle_components() -> dict[type, Any]:
     """Return the components that most tests do not use."""
-    catalogue = SimpleNamespace(
-        policies={}, count_damaged=int, hosts=list, asleep=list, latest=lambda _: None, state=lambda _: BackupState.NONE
-    )
+    catalogue = SimpleNamespace(policies={}, recent_damage=dict, state=lambda _: BackupState.NONE)
     return {
         **dict.fromkeys(
             [
@@ -543,6 +542,7 @@ def _idle_components() -> dict[type, Any]:
             ]
         ),
         **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
+        Backups: Backups(),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),
         ProblemList: ProblemList(Facts),

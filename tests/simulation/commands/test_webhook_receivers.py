@@ -79,7 +79,7 @@ def test_nodes_offer_only_their_published_ports_and_the_ingress(shell, monkeypat
         start_task(ana, "n2", "--publish", "8001:80")
         ana.ok("service", "deploy", "web", "--image", IMAGE, "--publish", "8002:80", "--", "serve")
         ana.ok("service", "deploy", "db", "--image", IMAGE, "--publish", "8003:80:loopback", "--", "serve")
-        ingress = shell.cluster.hosts["n2"].parts.ingress
+        ingress = shell.cluster.hosts["n2"].parts.cluster_access.ingress
         on_n2 = shell.cluster.hosts["n2"].call
         shell.call(on_n2, ingress.stored_settings.update, "default", lambda _: IngressSettings(nodes=("n2",)))
         shell.call(on_n2, ingress.reports.update, "n2", lambda _: NodeReport("192.0.2.2", True, {}))

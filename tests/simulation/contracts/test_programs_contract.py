@@ -10,7 +10,7 @@ import pytest
 
 from node.base.errors import Conflict
 from node.features.backup.volumes.repositories import RemoteRepository, RepositoryHost
-from node.features.backup.volumes.restic import TOP, RepositoryDamaged
+from node.features.backup.volumes.restic import TOP, RepositoryDamaged, Restic
 from node.features.backup.volumes.share import DiskShare
 from node.features.ingress import caddy_config
 from node.features.ingress.caddy_process import PORTS, CaddyProcess
@@ -55,10 +55,10 @@ def test_snapshot_is_a_backup_once_completed_and_needs_its_password(check):
         share = DiskShare(directory / "repositories", 0, covers=lambda _: False, report=print)
         RepositoryHost(directory / "repositories", wire.join("n2"), lambda _: "n1", share)
         repository = RemoteRepository(wire.join("n1"), "n2", "a" * 32)
-        restic = edges.restic(repository, {"RESTIC_PASSWORD": "right"}, directory / "work")
+        restic = edges.program(Restic)(repository, {"RESTIC_PASSWORD": "right"}, directory / "work")
         await restic.run("init")
         with pytest.raises(Conflict, match="wrong password"):
-            await edges.restic(repository, {"RESTIC_PASSWORD": "wrong"}, directory / "work").snapshots()
+            await edges.program(Restic)(repository, {"RESTIC_PASSWORD": "wrong"}, directory / "work").snapshots()
         snapshot = (await restic.store(volume_in(directory), "")).snapshot_id
         backups, (incomplete,), _, _ = await restic.snapshots()
         assert backups == []

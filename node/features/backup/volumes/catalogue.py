@@ -342,9 +342,10 @@ class BackupCatalogue:
         is_exposed = self.is_exposed(key) or not all(self._is_usable(key, node) for node in current.nodes)
         return state_of(policy, self.status(key), time.time(), is_exposed=is_exposed)
 
-    def count_damaged(self) -> int:
-        """Return the number of volumes in whose backups damage was found recently, even if it was repaired."""
-        return sum(time.time() - status.damage_unix_s < DAMAGE_ALERT_S for status in self.statuses.entries())
+    def recent_damage(self) -> dict[str, str]:
+        """Return the damage that was recently found in each volume's backups, even if it was repaired."""
+        statuses = ((key, self.status(key)) for key, _ in self.policies.items())
+        return {key: status.damage for key, status in statuses if time.time() - status.damage_unix_s < DAMAGE_ALERT_S}
 
     def error(self, key: str) -> str:
         """Explain the state `failing`, or return ""."""

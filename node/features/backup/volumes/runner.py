@@ -14,6 +14,7 @@ from cluster.volume_backups import (
     RETRY_S,
     VERIFY_S,
     BackupPolicy,
+    BackupState,
     is_due,
     is_verification_due,
 )
@@ -39,6 +40,7 @@ from node.features.backup.volumes.restic import (
 )
 from node.features.backup.volumes.view import VIEWS
 from node.volumes import staging
+from node.volumes.backups import Backups
 from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer
 from node.volumes.transfers import VolumeTransfers
@@ -61,7 +63,7 @@ Work = Callable[[str], Awaitable[None]]
 log = logs.get("backups")
 
 
-class VolumeBackups:
+class VolumeBackups(Backups):
     """The backups and restores of the node `node`."""
 
     def __init__(
@@ -276,6 +278,27 @@ class VolumeBackups:
     def _note_damage(self, key: str, failure: Exception) -> None:
         if isinstance(failure, RepositoryDamaged) and not self.catalogue.status(key).suspicion:
             self.catalogue.record(key, suspicion=str(failure), check_unix_s=0.0)
+
+    def state(self, key: str) -> BackupState:
+        return self.catalogue.state(key)
+
+    def latest_unix_s(self, key: str) -> float | None:
+        latest = self.catalogue.latest(key)
+        return latest.unix_s if latest else None
+
+    def require(self, key: str) -> None:
+        self.catalogue.require(key)
+
+    def stored_only_on(self, host: str) -> list[str]:
+        catalogue = self.catalogue
+        hosts = {*catalogue.hosts(), *catalogue.asleep()}
+        return [
+            key
+            for key, policy in catalogue.policies.items()
+            if catalogue.nodes(key) == [host]
+            # An available volume gets a new automatic backup at once.
+            and not (policy.is_automatic and (catalogue.is_deleted(key) or catalogue.writer(key) in hosts))
+        ]
 
     def start_verification(self, entry: UserVolume) -> Transfer:
         """Start to verify a volume's repository on request. Raises NotFound or Conflict if it has no backup."""

@@ -2,15 +2,19 @@
 
 import re
 import ssl
+from collections.abc import Iterator
 from ipaddress import ip_address, ip_network
 from typing import Annotated
 
 import msgspec
+lazy from prometheus_client.metrics_core import Metric
 
 from cluster.ingress import EVERYONE, IngressSettings
+from node.api.cluster.metrics import collector, gauge
 from node.api.framework.parameters import OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
+from node.api.framework.services import Services
 from node.base.errors import Conflict, InvalidValue, NotFound
 from node.config.addresses import split_address
 from node.features.ingress.caddy_config import AccountBinding, Certificate
@@ -263,3 +267,28 @@ def _check_settings(body: IngressBody) -> None:
 def _check_host_name(field: str, name: str) -> None:
     if not HOST_NAME.fullmatch(name):
         raise InvalidValue(field, name[:253], "Use a lowercase DNS name, such as shop.example.")
+
+
+@collector
+class IngressMetrics:
+    def __init__(self, services: Services, *, directory: IngressDirectory) -> None:
+        self._services = services
+        self._directory = directory
+
+    def collect(self) -> Iterator[Metric]:
+        directory = self._directory
+        problems = node_problems(self._services.hosts, directory)
+        yield gauge("ingress_failing_nodes", "Ingress nodes that are unreachable or cannot run Caddy.", len(problems))
+        routes = []
+        if directory.settings.nodes:
+            routes = [route for route in host_names(directory, "") if route.service]
+        failing = {route.host for route in routes if route.problem or route.certificate_error}
+        help_text = "Host names that have a rejected route, or whose last request for a certificate failed."
+        yield gauge("ingress_failing_host_names", help_text, len(failing))
+        expiring = {route.host for route in routes if route.expires_soon}
+        help_text = "Certificates in use that have expired, or whose renewal is overdue."
+        yield gauge("ingress_expiring_certificates", help_text, len(expiring))
+        expiries = [route.expires_unix_s for route in routes if route.expires_unix_s]
+        if expiries:
+            help_text = "The time at which the first certificate in use expires."
+            yield gauge("ingress_certificate_expiry_timestamp_seconds", help_text, min(expiries))

@@ -1,16 +1,21 @@
 """Endpoints that log a local account in to the web console."""
 
+from functools import partial
+
 import msgspec
 from starlette.requests import Request
 from starlette.responses import Response
+from starlette.routing import Route
 
 from node.api.framework.auth import FROM_CONTAINER
-from node.api.framework.login_codes import CODE_LIFETIME_S, LoginCodes
-from node.api.framework.request import RequestContext, read_body
-from node.api.framework.routes import route
+from node.api.framework.providers import Providers
+from node.api.framework.request import EncryptedEndpoint, RequestContext, read_body
+from node.api.framework.routes import pages, route
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
 from node.base.errors import NotPermitted
+from node.features.console import serving
+from node.features.console.login_codes import CODE_LIFETIME_S, LoginCodes
 from node.store.token_registry import TokenRegistry
 
 SESSION_PATH = "/console/session"
@@ -62,3 +67,8 @@ async def open_session(services: Services, request: Request, *, codes: LoginCode
     await tokens.record_issue(record)
     document = msgspec.json.encode({"token": token, "user": principal.name})
     return Response(document, headers={"cache-control": "no-store"}, media_type="application/json")
+
+
+@pages
+def console_pages(services: Services, providers: Providers) -> list[Route]:
+    return [Route(SESSION_PATH, EncryptedEndpoint(partial(providers.bind(open_session), services))), *serving.routes()]

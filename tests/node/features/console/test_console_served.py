@@ -7,8 +7,7 @@ import httpx
 import pytest
 from starlette.routing import Router
 
-from node.api.console import PREFIX, routes
-from node.api.console.serving import PAGE, TYPES
+from node.features.console.serving import PAGE, PREFIX, TYPES, routes
 from scheduler.placement import requirements
 
 FILES = sorted(path.relative_to(PAGE).as_posix() for path in PAGE.rglob("*") if path.is_file())

@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-PAGE = Path(__file__).parents[4] / "node/api/console/page"
+PAGE = Path(__file__).parents[4] / "node/features/console/page"
 
 
 def test_every_imported_name_is_exported():

@@ -1,15 +1,20 @@
 """Endpoints to schedule, list and restore the backups of user volumes. A backup on request is a volume transfer."""
 
 import re
+from collections import Counter
+from collections.abc import Iterator
 from typing import Annotated
 
 import msgspec
+lazy from prometheus_client.metrics_core import Metric
 
 from cluster import volume_backups as rules
 from cluster.volume_backups import Backup, BackupState
+from node.api.cluster.metrics import collector, gauge, labelled_gauge
 from node.api.framework.parameters import OF_USER, OWNER
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
+from node.api.framework.services import Services
 from node.api.operations.tracking import OperationDocument, start
 from node.api.storage.volume_transfers import check_volume_name
 from node.api.storage.volumes import require_volume
@@ -232,3 +237,23 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
     else:
         subject = f"the volumes of {body.lost_host[:100]}"
     return await start(context, "restore", subject, plan_restore(body, owner))
+
+
+@collector
+class BackupMetrics:
+    def __init__(self, services: Services, *, backups: VolumeBackups) -> None:
+        self._services = services
+        self._backups = backups
+
+    def collect(self) -> Iterator[Metric]:
+        states: Counter[BackupState] = Counter()
+        for volume in self._services.volumes.registry.of(""):
+            state = self._backups.catalogue.state(volume.key)
+            if volume.needs_backups or state is not BackupState.NONE:
+                states[state] += 1
+        help_text = "Number of user volumes by the state of their backups. none: no backups are scheduled."
+        yield labelled_gauge(
+            "backup", "volumes", help_text, {backup_state.value: states[backup_state] for backup_state in BackupState}
+        )
+        help_text = "Number of volumes in whose backups damage was found during the last day."
+        yield gauge("damaged_backup_repositories", help_text, len(self._backups.catalogue.recent_damage()))

@@ -1,4 +1,4 @@
-"""Endpoints to back up the cluster, and to list its snapshots and the data that has only one copy."""
+"""Endpoints to back up the cluster or a ledger, and to list its snapshots and the data that has only one copy."""
 
 from pathlib import Path
 from typing import Annotated, Literal
@@ -13,11 +13,13 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, ResponseType, route
 from node.api.storage.images import list_cluster_images
 from node.api.storage.volumes import backup_fields
-from node.base.errors import InvalidValue
+from node.base.errors import Conflict, InvalidValue
 from node.features.backup import archive, summary
+from node.features.backup.collector import BackupCollector
 from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshot_directory import SnapshotDirectory
 from node.features.backup.snapshots import ClusterSnapshots
+from node.features.backup.volumes import routes  # noqa: F401 (the import registers them)
 from node.features.backup.volumes.runner import VolumeBackups
 from node.images.exchange import ImageExchange
 
@@ -145,3 +147,15 @@ async def single_copies(
         copies += (SingleCopyDocument("history", home, node) for home, node in history_copies)
     files = await services.files.single_copies("" if principal.operator else principal.name, diskless)
     return copies + [SingleCopyDocument("files", owner, node) for owner, node in files]
+
+
+@route("GET /v1/node/backup", responses=(ResponseType("application/vnd.sqlite3"),), admins="back up a node's ledger")
+async def backup(context: RequestContext, *, collector: BackupCollector | None) -> Response:
+    """Return a snapshot of this node's ledger."""
+    services = context.services
+    backups = collector.local_backups() if collector is not None else None
+    if backups is None:
+        raise Conflict(
+            f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
+        )
+    return StreamingResponse(await backups.make(for_clients=True), media_type="application/vnd.sqlite3")

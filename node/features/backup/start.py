@@ -1,27 +1,27 @@
-"""Backups of the cluster's state: on request, and as automatic snapshots."""
+"""Start the backups of volumes and of the cluster's state, and report what they fail to protect."""
 
+from functools import partial
+
+import msgspec
+
+from cluster.problems.facts import BackupShortfall, Facts, SnapshotFacts, Workload
 from node.agent.data_directory import DataDirectory
 from node.agent.earlier_formats import backed_up_files
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.subsystems.hosts import FAILOVER_ONLY
 from node.agent.subsystems.wiring import Wiring
-from node.config.agent import AgentConfig
 from node.features.backup.collector import BackupCollector
 from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshot_directory import SnapshotDirectory
 from node.features.backup.snapshots import ClusterSnapshots
+from node.features.backup.volumes import shortfalls
+from node.features.backup.volumes import start as volumes
 from node.features.backup.volumes.catalogue import BackupCatalogue
-from node.ledger.home_record import RecordLocator
 
 
-def start(
-    wiring: Wiring,
-    config: AgentConfig,
-    base: BaseParts,
-    parts: SchedulerParts,
-    location: RecordLocator,
-    catalogue: BackupCatalogue,
-) -> ClusterSnapshots:
+def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
+    catalogue = volumes.start(wiring, base, parts)
+    config, location = wiring.config, wiring.location
     directory = DataDirectory(config.data_dir)
     snapshots = ClusterSnapshots(
         directory=SnapshotDirectory(directory.snapshots),
@@ -54,4 +54,19 @@ def start(
     wiring.api.add_optional(BackupCollector, collector, FAILOVER_ONLY)
     wiring.api.add_optional(BackupCreator, creator, FAILOVER_ONLY)
     wiring.api.add(ClusterSnapshots, snapshots)
-    return snapshots
+    wiring.fact_sources.append(partial(_add_facts, catalogue, snapshots))
+
+
+def _add_facts(catalogue: BackupCatalogue, snapshots: ClusterSnapshots, facts: Facts) -> Facts:
+    backups = [BackupShortfall(each.kind, _volume(each.key, each.reason)) for each in shortfalls.find(catalogue)]
+    backups += [BackupShortfall("damaged", _volume(*damage)) for damage in catalogue.recent_damage().items()]
+    return msgspec.structs.replace(
+        facts,
+        backups=backups,
+        snapshots=msgspec.convert(snapshots.status(), SnapshotFacts, from_attributes=True),
+    )
+
+
+def _volume(key: str, cause: str) -> Workload:
+    owner, _, name = key.partition("/")
+    return Workload(owner, name, cause)
