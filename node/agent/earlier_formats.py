@@ -6,7 +6,6 @@ from typing import Any
 import trio
 
 from node.agent.data_directory import DataDirectory
-from node.features.backup.summary import EARLIER_VOLUME_FILES
 from node.host.errors import HostError
 from node.images.names import IMAGE_NAMES
 from node.images.registry.allowed import REGISTRIES
@@ -14,13 +13,16 @@ from node.store.kinds import Kind
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS
 from node.store.suspensions import SUSPENSIONS
+from node.volumes.quotas import VOLUME_QUOTAS
+from node.volumes.registry import VOLUMES
 
 EARLIER_FILES: dict[str, Kind[Any]] = {
     "suspensions": SUSPENSIONS,
     "stored-secrets": SECRETS,
     "image_names": IMAGE_NAMES,
     "registries": REGISTRIES,
-    **EARLIER_VOLUME_FILES,
+    "volume-nodes": VOLUMES,
+    "volume-rooms": VOLUME_QUOTAS,
 }
 
 

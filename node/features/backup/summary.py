@@ -1,11 +1,11 @@
 """Prepare a cluster backup for its client, so that a client of any release can verify it and report its contents."""
 
-from typing import Any
 
 import msgspec
 from msgspec.structs import replace
 
 from cluster.store.replica import Replica
+from node.agent.earlier_formats import EARLIER_FILES
 from node.features.backup.archive import BackupSummary, ClusterBackup
 from node.features.backup.merge import count_records, parts_of
 from node.features.backup.missing import find_needs
@@ -19,7 +19,6 @@ from node.volumes.registry import VOLUMES
 from scheduler.model.actions import Put
 
 COUNTED_TABLES = ("jobs", "services", "schedules", "sites", "settings")
-EARLIER_VOLUME_FILES: dict[str, Kind[Any]] = {"volume-nodes": VOLUMES, "volume-rooms": VOLUME_QUOTAS}
 _RESTORE_GUARD = {"homes": msgspec.msgpack.encode("reduced")}
 """An invalid list of home nodes, which stops releases up to 0.7 before they write a ledger of reduced rows.
 
@@ -61,7 +60,7 @@ def _entries[V](backup: ClusterBackup, kind: Kind[V]) -> list[V]:
     """Return the volumes or their quotas in a backup of any release, including tombstones."""
     replica = Replica()
     replica.merge((record for record in backup.objects if record.kind == kind.name), backup.unix_s)
-    for name, stored_kind in EARLIER_VOLUME_FILES.items():
+    for name, stored_kind in EARLIER_FILES.items():
         if stored_kind is kind and name in backup.files:
             replica.merge(kind.read_list(backup.files[name]), backup.unix_s)
     return [entry for _, entry in decodable(kind, replica.records())]

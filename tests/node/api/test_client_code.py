@@ -93,7 +93,7 @@ def test_renamed_job_field_fails_mypy_in_every_client(tmp_path, monkeypatch):
         "fofoca/documents.pyi",
         stub,
     ]
-    packages = ("fofoca", "fofoca_cli/support")
+    packages = ("fofoca/", "fofoca_cli/support/")
     modules = [reader for reader in READERS if not reader.startswith(packages)]
     command = [sys.executable, "-m", "mypy", *options, *packages, *modules, sample]
     output = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, check=False).stdout
