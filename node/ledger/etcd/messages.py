@@ -5,11 +5,14 @@ decoded response has bytes instead of base64, and integers instead of decimal st
 """
 
 from collections.abc import Mapping
+from functools import cache
 from typing import Any, NamedTuple
 
-VARINT = 0
-BYTES = 2
+lazy from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
+
 ENUMS = {"EQUAL": 0, "CREATE": 1, "VALUE": 3}
+_SCALARS = {int: "TYPE_UINT64", bytes: "TYPE_BYTES", str: "TYPE_STRING"}
+_MESSAGES: list[Message] = []
 
 
 class Field(NamedTuple):
@@ -21,76 +24,47 @@ class Field(NamedTuple):
 class Message:
     """The fields of a message type, by number."""
 
-    def __init__(self, fields: Mapping[int, Field]) -> None:
-        self._by_number: dict[int, Field] = {}
-        self._by_name: dict[str, tuple[bytes, type | Message]] = {}
-        for number, field in fields.items():
-            self.add(number, field)
-
-    def add(self, number: int, field: Field) -> None:
-        self._by_number[number] = field
-        wire_type = VARINT if field.kind is int else BYTES
-        tag = _varint(number << 3 | wire_type)
-        self._by_name[field.name] = tag, field.kind
+    def __init__(self, fields: dict[int, Field]) -> None:
+        self.fields = fields
+        self.name = f"Message{len(_MESSAGES)}"
+        _MESSAGES.append(self)
 
     def encode(self, body: Mapping[str, Any]) -> bytes:
-        parts: list[bytes] = []
-        for name, values in body.items():
-            tag, kind = self._by_name[name]
-            repeated = values if isinstance(values, list) else (values,)
-            for value in repeated:
-                if kind is int:
-                    parts += tag, _varint(ENUMS[value] if value in ENUMS else int(value))
-                else:
-                    content = kind.encode(value) if isinstance(kind, Message) else value
-                    parts += tag, _varint(len(content)), content
-        return b"".join(parts)
+        encoded: bytes = _classes()[self.name](**_as_arguments(body)).SerializeToString()
+        return encoded
 
     def decode(self, message: bytes) -> dict[str, Any]:
-        """Return the listed fields. etcd omits those with a default value, and uses no tag of more than one byte."""
-        body: dict[str, Any] = {}
-        offset = 0
-        size = len(message)
-        while offset < size:
-            tag = message[offset]
-            value = message[offset + 1]
-            shift = 7
-            offset += 2
-            while value >> shift:  # The top bit of each byte announces another one.
-                # The `^ 1` clears the previous byte's top bit, which overlaps this byte's lowest bit.
-                value ^= (message[offset] ^ 1) << shift
-                offset += 1
-                shift += 7
-            start = offset
-            if tag & 7 == BYTES:  # The low three bits are the wire type. For bytes, the value is their length.
-                offset += value
-            field = self._by_number.get(tag >> 3)
-            if field is None:
-                continue
-            name, kind, is_repeated = field
-            result: Any
-            if kind is int:
-                result = value
-            elif isinstance(kind, Message):
-                result = kind.decode(message[start:offset])
-            elif kind is str:
-                result = message[start:offset].decode()
-            else:
-                result = message[start:offset]
-            if is_repeated:
-                body.setdefault(name, []).append(result)
-            else:
-                body[name] = result
-        return body
+        """Return the listed fields. etcd omits those with a default value."""
+        return _as_document(_classes()[self.name].FromString(message))
 
 
-def _varint(value: int) -> bytes:
-    written = bytearray()
-    while value > 127:
-        written.append(value & 127 | 128)
-        value >>= 7
-    written.append(value)
-    return bytes(written)
+@cache
+def _classes() -> dict[str, Any]:
+    """Build the classes at the first call, so that an agent without etcd does not load the library."""
+    file = descriptor_pb2.FileDescriptorProto(name="etcd.proto")
+    for message in _MESSAGES:
+        fields = file.message_type.add(name=message.name).field
+        for number, (name, kind, is_repeated) in message.fields.items():
+            typed = {"type_name": kind.name} if isinstance(kind, Message) else {"type": _SCALARS[kind]}
+            fields.add(name=name, number=number, label="LABEL_REPEATED" if is_repeated else "LABEL_OPTIONAL", **typed)
+    return message_factory.GetMessages([file], descriptor_pool.DescriptorPool())
+
+
+def _as_arguments(value: Any) -> Any:
+    if isinstance(value, Mapping):
+        return {name: _as_arguments(child) for name, child in value.items()}
+    if isinstance(value, list):
+        return list(map(_as_arguments, value))
+    return value if isinstance(value, bytes) else int(ENUMS.get(value, value))
+
+
+def _as_document(message: Any) -> dict[str, Any]:
+    """Convert a message. The library's own converter writes base64 and decimal strings."""
+    body = {}
+    for field, value in message.ListFields():
+        convert = _as_document if field.message_type else lambda scalar: scalar
+        body[field.name] = list(map(convert, value)) if field.is_repeated else convert(value)
+    return body
 
 
 class Call(NamedTuple):
@@ -124,9 +98,10 @@ _OPERATION = Message({
     3: Field("requestDeleteRange", Message({1: _KEY, 2: _RANGE_END})),
 })  # fmt: skip
 _TRANSACTION = Message({
-    1: Field("compare", _CONDITION), 2: Field("success", _OPERATION), 3: Field("failure", _OPERATION),
+    1: Field("compare", _CONDITION, is_repeated=True), 2: Field("success", _OPERATION, is_repeated=True),
+    3: Field("failure", _OPERATION, is_repeated=True),
 })  # fmt: skip
-_OPERATION.add(4, Field("requestTxn", _TRANSACTION))
+_OPERATION.fields[4] = Field("requestTxn", _TRANSACTION)
 _TERM = Field("header", Message({4: Field("raft_term", int)}))
 _RESULTS = Message({
     1: _TERM,
