@@ -13,7 +13,11 @@ from typing import NamedTuple
 from fofoca.local_system import IS_WINDOWS
 
 OWN_FILE = ".fofocaignore"
-_CLASSES = {"alpha": "a-zA-Z", "digit": "0-9", "alnum": "a-zA-Z0-9", "lower": "a-z", "upper": "A-Z", "space": " \t"}
+_CLASSES = {
+    "alnum": "a-zA-Z0-9", "alpha": "a-zA-Z", "blank": " \t", "cntrl": "\x01-\x1f\x7f", "digit": "0-9", "graph": '"-~!',
+    "lower": "a-z", "print": " -~", "punct": '"-/:-@[-`{-~!', "space": " \t\n\r", "upper": "A-Z", "xdigit": "0-9a-fA-F",
+}  # fmt: skip
+"""The POSIX classes as Git defines them. None begins with `!`, which would negate a set."""
 
 
 class Rule(NamedTuple):

@@ -165,6 +165,18 @@ def test_subdirectory_inherits_ignore_file_from_windows(tmp_path, encoding):
     assert selected(tmp_path / "p") == {"code.py"}
 
 
+@pytest.mark.parametrize(
+    "name",
+    ["alnum", "alpha", "blank", "cntrl", "digit", "graph", "lower", "print", "punct", "space", "upper", "xdigit"],
+)
+def test_character_classes_match_as_in_git(tmp_path, name):
+    write(tmp_path, {f"x{chr(code)}x": "" for code in range(1, 127) if chr(code) != "/"})
+    (tmp_path / ".gitignore").write_text(f"x[[:{name}:]]x\n")
+    subprocess.run(["git", "init", "-q"], cwd=tmp_path, check=True)
+    listed = subprocess.check_output(["git", "ls-files", "-z", "--others", "--exclude-standard"], cwd=tmp_path)
+    assert selected(tmp_path) == set(listed.decode().split("\0")[:-1])
+
+
 def test_oversized_directory_is_refused(tmp_path):
     root = write(tmp_path / "p", {"code.py": "", "other": "", "data/huge": ""})
     os.truncate(root / "data/huge", BYTES_MAX + 1)
