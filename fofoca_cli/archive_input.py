@@ -1,24 +1,15 @@
 """Read the tar archive on standard input, and decompress it if necessary."""
 
-import bz2
-import gzip
 import io
-import lzma
 import os
-import re
 import sys
-import tarfile
 from collections.abc import Callable
-from compression import zstd
 from functools import cache
 from typing import IO, cast
 
 from fofoca_cli.commands.cp import BLOCK_BYTES
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
-
-_ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
-"""Matches the magic number of a zstd frame or of a skippable frame."""
-_TAR_MAGIC_OFFSET = 257
+from node.images.archive.decompress import HEAD_BYTES, decompressed
 
 
 class _Input(io.RawIOBase):
@@ -27,8 +18,8 @@ class _Input(io.RawIOBase):
     def __init__(self, fd: int) -> None:
         self._fd = fd
         self.head = b""
-        while len(self.head) < tarfile.BLOCKSIZE:
-            chunk = os.read(fd, tarfile.BLOCKSIZE - len(self.head))
+        while len(self.head) < HEAD_BYTES:
+            chunk = os.read(fd, HEAD_BYTES - len(self.head))
             if not chunk:
                 break
             self.head += chunk
@@ -42,22 +33,6 @@ class _Input(io.RawIOBase):
         chunk = self.head[:size]
         self.head = self.head[size:]
         return chunk or os.read(self._fd, size)
-
-
-def _decompressing_reader(source: _Input) -> Callable[[int], bytes] | None:
-    """Return a function that reads the decompressed content, or None if the input is not compressed."""
-    if source.head.startswith(b"ustar", _TAR_MAGIC_OFFSET):  # the first file's name can resemble a magic number
-        return None
-    if source.head.startswith(b"\x1f\x8b"):
-        return gzip.open(source).read
-    if source.head.startswith(b"BZh"):
-        return bz2.open(source).read
-    if source.head.startswith(b"\xfd7zXZ\0"):
-        return lzma.open(cast(IO[bytes], source)).read
-    if not _ZSTD.match(source.head):
-        return None
-    read: Callable[[int], bytes] = zstd.open(source).read
-    return read
 
 
 def read_archive(volume: str) -> Callable[[int], bytes]:
@@ -75,7 +50,7 @@ def read_archive(volume: str) -> Callable[[int], bytes]:
                 f"`fofoca volume import {volume} < {volume}.tar`.",
                 TASK_FAILED,
             )
-        return _decompressing_reader(source) or source.read
+        return decompressed(cast(IO[bytes], source), source.head).read
 
     def read(size: int) -> bytes:
         read_input = reader()

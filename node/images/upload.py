@@ -3,31 +3,24 @@
 The receiving node validates the content. Memory use is limited to a few chunks.
 """
 
-import bz2
-import lzma
+import io
 import os
 import stat
 import sys
 import tarfile
 import threading
-import zlib
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import BinaryIO
 
 from fofoca.local_system import IS_WINDOWS, file_status, user_id
 from fofoca.tar.header import checksum_matches
 from node.base.errors import InvalidValue
-from node.images.archive.decompress import ZSTD
+from node.images.archive.decompress import CORRUPTION_ERRORS, HEAD_BYTES, decompressed
 
 CHUNK_BYTES = 256 * 1024
-_DECOMPRESSORS: dict[bytes, Callable[[], Any]] = {
-    b"\x1f\x8b": partial(zlib.decompressobj, wbits=31),  # 31 selects the gzip format
-    b"BZh": bz2.BZ2Decompressor,
-    b"\xfd7zXZ\x00": lzma.LZMADecompressor,
-}
 _SKIPPED_TYPES = (tarfile.CHRTYPE, tarfile.BLKTYPE)
 _CAPABILITY = "security.capability"
 
@@ -55,27 +48,17 @@ def _invalid_path(path: Path, expected: str) -> InvalidValue:
 
 def _check_archive(path: Path, first_chunk: bytes) -> None:
     """Raise InvalidValue if the file is clearly not a tar archive. The receiving node performs the full validation."""
-    if ZSTD.match(first_chunk):
-        return
     if first_chunk.startswith(b"hsqs"):
         raise _invalid_path(path, "This is a squashfs file. Unpack it with `unsquashfs` and import the directory.")
-    new_decompressor = None
-    for magic, factory in _DECOMPRESSORS.items():
-        if first_chunk.startswith(magic):
-            new_decompressor = factory
-            break
     try:
-        if new_decompressor:
-            head = new_decompressor().decompress(first_chunk, tarfile.BLOCKSIZE)
-        else:
-            head = first_chunk[: tarfile.BLOCKSIZE]
-    except (zlib.error, lzma.LZMAError, OSError, ValueError) as error:
-        raise _invalid_path(path, f"The archive is damaged: {error}.") from None
-    if new_decompressor and len(head) < tarfile.BLOCKSIZE:
+        head = decompressed(io.BytesIO(first_chunk), first_chunk[:HEAD_BYTES]).read(HEAD_BYTES)
+    except EOFError:
         if len(first_chunk) < CHUNK_BYTES:
-            raise _invalid_path(path, "The archive is truncated.")
-        return
-    if len(head) < tarfile.BLOCKSIZE or not checksum_matches(head):
+            raise _invalid_path(path, "The archive is truncated.") from None
+        return  # The first compressed block is longer than the chunk.
+    except (*CORRUPTION_ERRORS, OSError) as error:
+        raise _invalid_path(path, f"The archive is damaged: {error}.") from None
+    if len(head) < HEAD_BYTES or not checksum_matches(head):
         raise _invalid_path(path, "Use a directory or a tar archive (uncompressed, gzip, bzip2, xz or zstd).")
 
 

@@ -3,29 +3,28 @@
 The format is detected by its magic number. Both the compression ratio and the decoder's memory are limited.
 """
 
-import bz2
-import gzip
-import lzma
 import re
-import zlib
 from collections.abc import Callable, Iterator
-from compression import zstd
+from compression import bz2, gzip, lzma, zlib, zstd
 from contextlib import contextmanager
 from pathlib import Path
 from typing import IO, Protocol
 
+from fofoca.tar.header import checksum_matches
 from fofoca.tar.members import NotATar, TarError
 from fofoca.tar.reader import ByteSource
 from node.images.archive.entries import ArchiveLimits
 from node.images.errors import ArchiveError
 
+HEAD_BYTES = 512
+"""The size of a tar header."""
 XZ_MEMORY_BYTES_MAX = 256 * 2**20
 ZSTD_WINDOW_LOG_MAX = 28
 """Limits the zstd decoder's window to 256 MiB."""
-ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
+_ZSTD = re.compile(rb"\x28\xb5\x2f\xfd|[\x50-\x5f]\x2a\x4d\x18")
 """Matches a zstd frame or a skippable frame. The output of pzstd begins with a skippable frame."""
 _INPUT_CHUNK_BYTES = 64 * 1024
-_CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstd.ZstdError)
+CORRUPTION_ERRORS = (EOFError, zlib.error, lzma.LZMAError, gzip.BadGzipFile, zstd.ZstdError)
 
 
 class _Decompressor(Protocol):
@@ -95,7 +94,7 @@ class _LimitedReader:
         self._on_read()
         try:
             content = self._inner.read(size)
-        except _CORRUPTION_ERRORS as error:
+        except CORRUPTION_ERRORS as error:
             raise ArchiveError(f"The compressed archive is damaged or truncated: {error}.") from error
         except OSError as error:
             raise ArchiveError(f"Cannot read the archive: {error.strerror or error}.") from error
@@ -118,33 +117,31 @@ def open_decompressed(
     """
     compressed_bytes = archive.stat().st_size
     with archive.open("rb") as compressed:
-        magic = compressed.read(8)
+        head = compressed.read(HEAD_BYTES)
         compressed.seek(0)
-        with _open_by_magic(compressed, magic) as content:
-            try:
-                yield _LimitedReader(content, compressed_bytes, bounds, on_read)
-            except NotATar as error:
-                raise ArchiveError(
-                    f"{error} Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
-                ) from None
-            except TarError as error:
-                raise ArchiveError(str(error)) from None
+        try:
+            yield _LimitedReader(decompressed(compressed, head), compressed_bytes, bounds, on_read)
+        except NotATar as error:
+            raise ArchiveError(
+                f"{error} Use a tar archive that is uncompressed or compressed with gzip, bzip2, xz or zstd."
+            ) from None
+        except TarError as error:
+            raise ArchiveError(str(error)) from None
 
 
-@contextmanager
-def _open_by_magic(compressed: IO[bytes], magic: bytes) -> Iterator[ByteSource]:
-    if magic.startswith(b"\x1f\x8b"):
-        with gzip.GzipFile(fileobj=compressed) as content:
-            yield content
-    elif magic.startswith(b"\xfd7zXZ\0"):
-        yield _ConcatenatedStreams(
-            compressed, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, memlimit=XZ_MEMORY_BYTES_MAX)
-        )
-    elif magic.startswith(b"BZh"):
-        yield _ConcatenatedStreams(compressed, bz2.BZ2Decompressor)
-    elif ZSTD.match(magic):
-        options: dict[int, int] = {zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX}
-        with zstd.ZstdFile(compressed, options=options) as content:
-            yield content
-    else:
-        yield compressed
+def decompressed(archive: IO[bytes], head: bytes) -> ByteSource:
+    """Return the content of a tar archive that begins with `head`, or `archive` itself if it is not compressed.
+
+    Reading it raises OSError or one of CORRUPTION_ERRORS.
+    """
+    if len(head) == HEAD_BYTES and checksum_matches(head):  # The first name can resemble a magic number.
+        return archive
+    if head.startswith(b"\x1f\x8b"):
+        return gzip.GzipFile(fileobj=archive)
+    if head.startswith(b"\xfd7zXZ\0"):
+        return _ConcatenatedStreams(archive, lambda: lzma.LZMADecompressor(lzma.FORMAT_XZ, XZ_MEMORY_BYTES_MAX))
+    if head.startswith(b"BZh"):
+        return _ConcatenatedStreams(archive, bz2.BZ2Decompressor)
+    if _ZSTD.match(head):
+        return zstd.ZstdFile(archive, options={zstd.DecompressionParameter.window_log_max: ZSTD_WINDOW_LOG_MAX})
+    return archive
