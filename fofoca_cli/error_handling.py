@@ -13,8 +13,13 @@ from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
 from node.base.plain_text import printable, redact_tokens
-from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
+from node.base.terminal.streams import (
+    EscapedOutput,
+    configure_stdout_encoding,
+    discard_output,
+    is_failed_write,
+    open_closed_streams,
+)
 
 Command = Callable[[list[str]], int]
 INTERNAL = "urn:fofoca:problem:internal"

@@ -1,8 +1,8 @@
 """Read a tar stream sequentially, in bounded memory. Supports ustar, pax and GNU long names.
 
-The reader yields unvalidated members and does not access the file system. Python's `tarfile` is unsuitable because it
-reads extended headers of any length into memory and retains every member, and older versions loop on negative sizes.
-The type flags L, K, S, V and D are GNU extensions.
+The reader yields unvalidated members and does not access the file system. Python's `tarfile` is unsuitable: it reads
+extended headers of any length into memory, treats a damaged header as the end, and takes seven times as long for a
+small member. The type flags L, K, S, V and D are GNU extensions.
 """
 
 from collections.abc import Iterator

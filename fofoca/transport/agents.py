@@ -197,6 +197,9 @@ class Agents(ResponseApi):
         self._advice = advice
         self._ca_file = ca_file
         self._token = token and token.strip()  # a token read from a file often ends in a newline
+        if self._token and not (self._token.isascii() and self._token.isprintable()):
+            advice = "It has a line break or a character such as a typographic quote. Copy only the token itself."
+            raise InvalidArgument("token", "...", advice)
         self._allows_plain_text = allows_plain_text
         self.verifiers: Verifiers = {}
         """The state of the TLS connections, which clients can share."""

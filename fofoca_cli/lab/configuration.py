@@ -13,6 +13,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+lazy import tomli_w
+
 from fofoca_cli.lab import layout
 from fofoca_cli.lab.host_process import HOSTS
 from fofoca_cli.lab.state import LabNode
@@ -175,7 +177,7 @@ def write(
     for name, defaults in _defaults(runtime).items():
         sections[name] = defaults | sections.get(name, {})
     first_start(node).touch()
-    Path(node.config).write_text(reference.format_tables(sections))
+    Path(node.config).write_text(tomli_w.dumps(sections))
 
 
 def shape_of(node: LabNode) -> NodeShape:

@@ -1,8 +1,10 @@
 """Format a configuration as TOML, and generate the configuration reference in docs/reference/configuration.md."""
 
 import dataclasses
-from collections.abc import Mapping
+import json
 from typing import Any
+
+lazy import tomli_w
 
 from node.config.agent import AgentConfig, all_sections
 from node.config.section import TERMS, declaration_of, describe_bounds, describe_type, documented, fields_of
@@ -19,16 +21,9 @@ def to_tables(config: AgentConfig) -> dict[str, dict[str, Any]]:
     return tables
 
 
-def format_tables(tables: Mapping[str, Mapping[str, Any]]) -> str:
-    lines: list[str] = []
-    for name, table in tables.items():
-        lines += [f"[{name}]", *(f"{key} = {_toml(value)}" for key, value in table.items()), ""]
-    return "\n".join(lines)
-
-
 def to_toml(config: AgentConfig) -> str:
     """Return a configuration as TOML, omitting the settings that have their default value."""
-    return format_tables(to_tables(config))
+    return tomli_w.dumps(to_tables(config))
 
 
 def document() -> str:
@@ -53,7 +48,7 @@ def _table_row(entry: Any, kind: Any) -> str:
     declaration = declaration_of(entry)
     bound = describe_bounds(declaration) or declaration.expected
     kind_and_bound = describe_type(entry.name, kind) + (f": {bound}" if bound else "")
-    default = declaration.unset or f"`{_toml(entry.default)}`"
+    default = declaration.unset or f"`{json.dumps(entry.default)}`"
     if declaration.trade_off:
         meaning = f"{declaration.meaning} *{declaration.trade_off}*"
     else:
@@ -61,19 +56,6 @@ def _table_row(entry: Any, kind: Any) -> str:
     cells = (f"`{documented(entry.name)}`", kind_and_bound, default, meaning)
     escaped_cells = [cell.replace("|", r"\|") for cell in cells]
     return f"| {' | '.join(escaped_cells)} |"
-
-
-def _toml(value: Any) -> str:
-    if isinstance(value, bool):
-        return "true" if value else "false"
-    if isinstance(value, str):
-        escaped = value.replace("\\", "\\\\").replace('"', '\\"')
-        return '"' + "".join(c if c.isprintable() else f"\\u{ord(c):04X}" for c in escaped) + '"'
-    if isinstance(value, tuple | list):
-        return "[" + ", ".join(_toml(item) for item in value) + "]"
-    if isinstance(value, dict):
-        return "{ " + ", ".join(f"{_toml(key)} = {_toml(item)}" for key, item in value.items()) + " }"
-    return str(value)
 
 
 if __name__ == "__main__":

@@ -6,7 +6,6 @@ container's IPv6 address has the same offset in its pool as its IPv4 address, so
 
 from collections.abc import Collection, Iterable, Mapping
 from ipaddress import IPv4Address, IPv4Network, IPv6Network, ip_network
-from types import MappingProxyType
 from typing import NamedTuple
 
 from node.network.bridges import NetworkError, PoolExhausted
@@ -153,7 +152,7 @@ class PortPool:
         wanted: int,
         in_use: Iterable[PortKey] = (),
         services: Collection[PortKey] = (),
-        fenced: Mapping[PortKey, str] = MappingProxyType({}),
+        fenced: Mapping[PortKey, str] = frozendict(),
         purpose: str | None = None,
     ) -> int:
         """Allocate the port `wanted`, or a dynamic port if `wanted` is 0. Raises NetworkError if that is impossible.

@@ -5,7 +5,6 @@ Several instances of one application are separate sites that share host names.
 """
 
 import enum
-from types import MappingProxyType
 
 import msgspec
 
@@ -55,7 +54,7 @@ class SiteStep(enum.StrEnum):
 
 _P = SitePhase
 _S = SiteStep
-TRANSITIONS: MappingProxyType[tuple[SitePhase, SiteStep], SitePhase] = MappingProxyType(
+TRANSITIONS: frozendict[tuple[SitePhase, SiteStep], SitePhase] = frozendict(
     {
         (_P.ASLEEP, _S.START): _P.STARTING,
         (_P.STARTING, _S.READY): _P.AWAKE,

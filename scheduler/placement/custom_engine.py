@@ -4,7 +4,6 @@ from collections import Counter
 from collections.abc import Callable, Container
 from heapq import heapify, heappop, heappush, nsmallest
 from math import inf
-from types import MappingProxyType
 
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
@@ -94,5 +93,5 @@ class CustomEngine(PlacementEngine):
         return entries
 
     def _negated_score(self, request: Resources, node: Node, free: Resources) -> float:
-        candidate = Candidate(node.name, free, node.largest, MappingProxyType(node.labels))
+        candidate = Candidate(node.name, free, node.largest, frozendict(node.labels))
         return -self._custom(request, candidate)

@@ -124,12 +124,21 @@ def test_control_characters_in_untrusted_text_are_escaped(capsys: pytest.Capture
     assert told.splitlines() == ["fofoca: no \\x1b]0;title\\x07", "  \\x9b2J"]
 
 
-@pytest.mark.parametrize("program", ["fofoca_cli.error_handling", "fofoca_cli.slurm.commands.program"])
-def test_non_utf_8_locale_replaces_symbols_and_preserves_file_names(program: str) -> None:
-    show = f"import sys, {program} as its; its.configure_stdout_encoding(); print(chr(0x2588), sys.argv[1])"
-    environment = {**os.environ, "LC_ALL": "C", "PYTHONCOERCECLOCALE": "0", "PYTHONUTF8": "0"}
-    done = subprocess.run([sys.executable, "-c", show, "gr\u00fcn"], env=environment, capture_output=True, check=False)
-    assert (done.returncode, done.stdout) == (0, b"? gr\xc3\xbcn\n"), done.stderr
+@pytest.mark.parametrize(("encoding", "printed"), [("", b"\xe2\x96\x88 gr\xfcn\n"), ("ascii", b"? gr?n\n")])
+def test_printing_works_in_every_encoding(encoding: str, printed: bytes) -> None:
+    show = (
+        "import sys, fofoca_cli.error_handling as e; e.configure_stdout_encoding(); print(chr(0x2588), sys.argv[1])"
+    )
+    environment = {**os.environ, "LC_ALL": "C", "PYTHONIOENCODING": encoding}
+    done = subprocess.run([sys.executable, "-c", show, b"gr\xfcn"], env=environment, capture_output=True, check=False)
+    assert (done.returncode, done.stdout) == (0, printed), done.stderr
+
+
+def test_token_in_typographic_quotes_is_named(fofoca: Callable[..., Any], tmp_path: Any, monkeypatch: Any) -> None:
+    monkeypatch.setenv("FOFOCA_API", f"unix://{tmp_path}/api")
+    monkeypatch.setenv("FOFOCA_TOKEN", "“secret”")
+    result = fofoca("jobs")
+    assert (result.code, "typographic quote" in result.err, "secret" in result.err) == (2, True, False), result.err
 
 
 def test_debug_variable_reraises_internal_error(

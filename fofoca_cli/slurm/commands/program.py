@@ -16,8 +16,13 @@ from fofoca_cli.slurm.options.option_parser import HelpRequested, OptionError, O
 from fofoca_cli.support import repeated_commands
 from fofoca_cli.support.exit_codes import INCOMPLETE, OUTCOME_UNKNOWN, die_by_signal
 from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
-from node.base.terminal.encoding import configure_stdout_encoding
-from node.base.terminal.streams import EscapedOutput, discard_output, is_failed_write, open_closed_streams
+from node.base.terminal.streams import (
+    EscapedOutput,
+    configure_stdout_encoding,
+    discard_output,
+    is_failed_write,
+    open_closed_streams,
+)
 from node.host.running_release import retain_modules
 from node.host.slurm_commands import LONG_COMMANDS
 from node.host.slurm_commands import SLURM_COMMANDS as COMMANDS

@@ -1,5 +1,4 @@
 """Safe terminal output for the command-line programs.
 
-Start reading at `EscapedOutput` in `streams.py`, which escapes control characters. `encoding.py` handles the
-terminal's character encoding.
+Start reading at `EscapedOutput` in `streams.py`, which escapes control characters.
 """

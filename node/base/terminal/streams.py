@@ -8,6 +8,7 @@ Bytes are not filtered: a task's own output is written to `buffer` or to the fil
 """
 
 import errno
+import io
 import os
 import sys
 from collections.abc import Iterable
@@ -59,6 +60,12 @@ def open_closed_streams() -> None:
         if getattr(sys, name) is None:
             os.dup2(os.open(os.devnull, os.O_RDWR), number)
             setattr(sys, name, open(number, "w" if number else "r", encoding="utf-8"))  # noqa: SIM115  stays open
+
+
+def configure_stdout_encoding() -> None:
+    """Print question marks for the characters that an encoding other than UTF-8 lacks."""
+    if isinstance(sys.stdout, io.TextIOWrapper) and sys.stdout.encoding.lower() != "utf-8":
+        sys.stdout.reconfigure(errors="replace")
 
 
 def is_failed_write(error: OSError) -> bool:
