@@ -16,7 +16,6 @@ from scheduler.home.lifecycle import FINAL, phase_of
 from scheduler.home.usage import UsageCounters
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import JobRecord, JobSpec
-from scheduler.model.label_form import in_label_form
 from scheduler.model.ranges import index_ranges
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
@@ -132,7 +131,6 @@ def _allocations(executor: Executor, now: float) -> tuple[tuple[AllocationCopy, 
 
 def _copy(job: Job) -> JobCopy:
     record = msgspec.structs.replace(job.record, spec=_without_secrets(job.spec), key="")
-    record = in_label_form(record)  # The command lines of releases up to 0.4 decode snapshots too.
     included = list(job.live)[:TASKS_PER_PAGE_MAX]
     waiting = [i for i, task in job.unpacked.items() if i not in job.live and phase_of(task) not in FINAL]
     waiting = [index for index in waiting if index in job.indices]  # The other ranks of a gang can be dormant.

@@ -30,7 +30,6 @@ from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
 from node.operations.services import display_state, ready_count, summary
-from scheduler.model import migrations
 from scheduler.model.options import SERVICE_OPTIONS
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
 
@@ -274,8 +273,6 @@ def _deployment(context: click.Context) -> Deployment:
     body |= {key: given[key] for key in ("replicas", "at_once") if given[key] is not None}
     if project := truncate_with_hash(context.meta[PROJECT], PROJECT_LENGTH_MAX):
         body["project"] = project
-    if EXPORTED not in context.meta and _has_reserved_names(body):
-        body["literal_labels"] = True
     if given["owner"] and _has_local_paths(given):
         raise CommandError(
             "Local directories cannot be deployed for another user. Deploy as that user, without --owner."
@@ -330,18 +327,6 @@ def _set_secret_access(body: dict[str, Any], entries: Sequence[str]) -> None:
             secret |= {field: int(text) for field, text in ids.items() if text}
             if readers == "all":
                 secret |= {"world_readable": True}
-
-
-def _has_reserved_names(body: dict[str, Any]) -> bool:
-    """Return whether a node would mistake one of the user's labels or variables for an option from an old client.
-
-    The label `compose=PROJECT` remains another spelling of --project.
-    """
-    labels = body.get("placement", {}).get("labels", ())
-    variables = body.get("env", {})
-    if any(label.startswith(migrations.RESERVED_PREFIXES) for label in labels):
-        return True
-    return bool(variables.keys() & migrations.VOLUME_VARIABLES)
 
 
 @service.command("ls", short_help="List services.")

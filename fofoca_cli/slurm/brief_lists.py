@@ -8,12 +8,13 @@ _OF_JOB = (
 )
 _OF_REQUEST = (
     "cpu_milli time_limit_s priority partition partitions account reservation qos licences nodes tasks_per_node "
-    "components array tasks title directory uid whole_node original_job elements_have_ids"
+    "components array tasks title directory uid whole_node original_job elements_have_ids flexible "
+    "script_components is_placeholder deadline_unix_s"
 )
 BRIEF_FIELDS = ",".join([*_OF_JOB.split(), *(f"asked.{name}" for name in _OF_REQUEST.split())])
 """The fields that `lines`, the filters of `job_selection.py` and `BRIEF_COLUMNS` read.
 
-The previous release must have all of them. Add a newer one to `IMPLIED_FIELDS` in `node/api/jobs/list_rows.py`.
+The previous release must have all of them.
 """
 
 BRIEF_COLUMNS = frozenset({

@@ -29,7 +29,7 @@ from node import features
 from node.agent import api_setup
 from node.agent.assembly import Assembly
 from node.agent.data_directory import DataDirectory
-from node.agent.earlier_formats import delete_earlier_files
+from node.agent.earlier_formats import convert_ledger, delete_earlier_files
 from node.agent.edges import Edges
 from node.agent.etcd_wait import EtcdWait
 from node.agent.failover import FailoverManager
@@ -400,6 +400,7 @@ class Agent:
         """Restore the scheduler from the ledger, recover the running containers, and start the driver."""
         timeline = identity.next_timeline(number, base.members)
         ledger = WitnessedLedger(record, identity.witness)
+        rows = await convert_ledger(rows, ledger, self._assembly.version)
         parts = await self._assembly.build_scheduler(number.now, ledger, record, base, self._location, nursery)
         driver = parts.driver
         scheduler = parts.driver.machine

@@ -1,5 +1,6 @@
-"""Import the files in which releases up to 0.4 stored cluster objects."""
+"""Convert the ledger and the files of earlier releases when the agent starts. `scheduler/migrations/` converts rows."""
 
+from itertools import batched
 from pathlib import Path
 from typing import Any
 
@@ -9,12 +10,17 @@ from node.agent.data_directory import DataDirectory
 from node.host.errors import HostError
 from node.images.names import IMAGE_NAMES
 from node.images.registry.allowed import REGISTRIES
+from node.ledger.protocol import Content, Ledger
 from node.store.kinds import Kind
 from node.store.store import Store
 from node.store.stored_secrets import SECRETS
 from node.store.suspensions import SUSPENSIONS
 from node.volumes.quotas import VOLUME_QUOTAS
 from node.volumes.registry import VOLUMES
+from scheduler.migrations.rows import FORMAT, conversions, with_changes
+from scheduler.model.cluster_version import ActiveVersion
+
+ROWS_PER_COMMIT = 100
 
 EARLIER_FILES: dict[str, Kind[Any]] = {
     "suspensions": SUSPENSIONS,
@@ -24,6 +30,18 @@ EARLIER_FILES: dict[str, Kind[Any]] = {
     "volume-nodes": VOLUMES,
     "volume-rooms": VOLUME_QUOTAS,
 }
+
+
+async def convert_ledger(rows: Content, ledger: Ledger, version: ActiveVersion) -> Content:
+    """Return a ledger's rows in the current form, and store them once a rollback is impossible. May raise LedgerError.
+
+    The format is recorded last, so the next agent completes an interrupted conversion.
+    """
+    changes = await trio.to_thread.run_sync(conversions, rows)
+    if version.allows(FORMAT):
+        for batch in batched(changes, ROWS_PER_COMMIT, strict=False):
+            await ledger.commit(batch)
+    return with_changes(rows, changes)
 
 
 def import_earlier_files(store: Store, directory: Path) -> None:

@@ -266,7 +266,7 @@ def _index_row(job: Job, block: int) -> tuple[object, ...]:
         service,
         job.spec.workflow,
         record.first_run,
-        record.is_cancelled_by_dependency,
+        bool(record.unmet),
         len(job.tasks),
         block,
     )

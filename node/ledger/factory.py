@@ -17,6 +17,7 @@ from node.ledger.row_check import BadRow, find_bad_rows
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import HOST_LOCAL_TABLES
+from scheduler.migrations.rows import converted
 from scheduler.model.actions import Delete
 lazy from node.ledger.etcd.ledger import EtcdLedger, home_prefix
 lazy from node.ledger.etcd.lock import ACQUIRE_TIMEOUT_S
@@ -106,9 +107,10 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, locator: R
         return None
     etcd = locator.client()
     try:
-        return await read_record(etcd, home_prefix(settings.etcd_prefix, cluster, home))
+        rows = await read_record(etcd, home_prefix(settings.etcd_prefix, cluster, home))
     finally:
         await etcd.close()
+    return None if rows is None else await trio.to_thread.run_sync(converted, rows)  # The host may never start again.
 
 
 async def repair_record(

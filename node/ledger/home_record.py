@@ -44,6 +44,7 @@ from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.space_reserve import SpaceReserve
 from scheduler.core.records import ENVIRONMENTS, HOST_LOCAL_TABLES, JOBS, META, TASKS, TIMELINES, parse_task_key
 from scheduler.home.job_ids import last_sequence, stored_timelines
+from scheduler.migrations.rows import converted
 from scheduler.model.actions import Change, Delete, Put
 lazy from node.ledger.etcd.ledger import EtcdLedger
 
@@ -262,7 +263,7 @@ class HomeRecord:
         await self._find_in_etcd(former, is_new=not in_file and former is None)
         if self._etcd is not None and self._access is not None:
             if in_file and former is None:
-                await self._etcd.commit(rows_to_merge(await self._etcd.load(), self._preloaded))
+                await self._etcd.commit(rows_to_merge(await self._etcd.load(), converted(self._preloaded)))
             if stored_location != _location_row(self._access).value:
                 await self._file.commit([_location_row(self._access)])
             if in_file:

@@ -7,9 +7,6 @@ from typing import Any, overload
 
 import msgspec
 
-from scheduler.model.migrations import upgrade
-from scheduler.model.spec_converter import contains_specs
-
 
 @dataclass(frozen=True)
 class Codec[T]:
@@ -41,15 +38,7 @@ def msgpack(kind: Any) -> Codec[Any]:
     def decoder() -> msgspec.msgpack.Decoder[Any]:
         return msgspec.msgpack.Decoder(kind)
 
-    @cache
-    def has_specs() -> bool:
-        return contains_specs(kind)
-
-    def decode(data: bytes) -> Any:
-        value = decoder().decode(data)
-        return upgrade(value) if has_specs() else value
-
-    return Codec(msgspec.msgpack.encode, decode)
+    return Codec(msgspec.msgpack.encode, lambda data: decoder().decode(data))
 
 
 def optional[T](codec: Codec[T]) -> Codec[T | None]:

@@ -20,6 +20,7 @@ usage        job/JOB/ACCOUNT    The usage of a job in an account that it has lef
 meta         sequence           The highest sequence number of any dropped job, so that IDs are never reused.
 meta         archived           Spans. The lowest and highest ID of the jobs that have moved to the archive.
 meta         archived-keys.N    The hashed idempotency keys of one batch of archived jobs.
+meta         format             Present once all rows have the current form (migrations/rows.py).
 meta         epoch              The highest epoch in which this node was the queue leader.
 meta         home.NUMBER        KnownHome. The node that has, or had, this node number.
 meta         lease.NODE         LeaseRecord. The witnesses of a node's write lease for this home's tasks.
@@ -33,7 +34,7 @@ meta         may_lack_commits   Present if the ledger was restored, repaired or 
 meta         timelines          Timelines, as JSON. The job IDs that this ledger is responsible for.
 """
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from functools import cache
 
 import msgspec
@@ -44,8 +45,6 @@ from scheduler.model.condition import FreezeTotals, FrozenFor
 from scheduler.model.encoding import Encoder
 from scheduler.model.environment import Base, EnvironmentReference, SharedEnvironment
 from scheduler.model.job import JobRecord
-from scheduler.model.migrations import upgrade, upgrade_job_row
-from scheduler.model.spec_converter import contains_specs
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 
 JOBS = "jobs"
@@ -115,7 +114,13 @@ def encode_job_row(record: JobRecord, encoder: Encoder) -> bytes:
 
 
 def read_jobs(rows: Rows) -> Iterator[JobRecord]:
-    """Yield the records of all jobs with their complete environments."""
+    """Return the records of all jobs with their complete environments."""
+    return map(job_decoder(rows), rows.get(JOBS, {}).values())
+
+
+def job_decoder(rows: Rows) -> Callable[[bytes], JobRecord]:
+    """Return a function that decodes a job's row, and completes its environment with a base from `rows`."""
+    decode_row = msgspec.msgpack.Decoder(JobRecord).decode
 
     @cache
     def base(key: str) -> Base:
@@ -125,12 +130,13 @@ def read_jobs(rows: Rows) -> Iterator[JobRecord]:
     def expand(reference: EnvironmentReference) -> SharedEnvironment:
         return base(reference.key).expand(reference.pieces)
 
-    for record in read_table(rows, JOBS, JobRecord).values():
+    def decode(row: bytes) -> JobRecord:
+        record = decode_row(row)
         if record.environment is msgspec.UNSET:
-            yield record
-        else:
-            spec = replace(record.spec, env=expand(record.environment))
-            yield upgrade(replace(record, spec=spec, environment=msgspec.UNSET))  # Migrations read the variables.
+            return record
+        return replace(record, spec=replace(record.spec, env=expand(record.environment)), environment=msgspec.UNSET)
+
+    return decode
 
 
 def put_task(fx: Effects, job: int, index: int, record: TaskRecord) -> None:
@@ -159,14 +165,9 @@ def get_meta_number(rows: Rows, key: str) -> int:
 
 
 def read_table[T](rows: Rows, table: str, kind: type[T]) -> dict[str, T]:
-    """Decode a whole table that any release has written. Raises msgspec.DecodeError if a row is unreadable."""
+    """Decode a whole table. Raises msgspec.DecodeError if a row is unreadable."""
     decode = msgspec.msgpack.Decoder(kind).decode
-    stored = rows.get(table, {})
-    if not contains_specs(kind):
-        return {key: decode(row) for key, row in stored.items()}
-    if table == JOBS:
-        return {key: upgrade(decode(upgrade_job_row(row))) for key, row in stored.items()}
-    return {key: upgrade(decode(row)) for key, row in stored.items()}
+    return {key: decode(row) for key, row in rows.get(table, {}).items()}
 
 
 def read_tasks_by_job(rows: Rows) -> Iterator[tuple[int, dict[int, TaskRecord]]]:

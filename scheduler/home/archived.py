@@ -8,7 +8,8 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, read_jobs
+from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, job_decoder
+from scheduler.migrations.rows import upgrade_job, upgrade_task, with_stripped_parts
 from scheduler.home.aliases import component_ids
 from scheduler.home.jobs import Job
 from scheduler.model.encoding import Encoder
@@ -88,15 +89,15 @@ def encode_job(finished: FinishedJob, encoder: Encoder) -> bytes:
 
 def decode_jobs(home: str, encoded: Iterable[bytes], bases: Mapping[str, bytes]) -> list[FinishedJob]:
     """Decode archived jobs in order. `bases` has the encoded bases of their environments."""
-    jobs = [_decode_stored(data) for data in encoded]
-    rows = {str(position): stored.record for position, stored in enumerate(jobs)}
-    records = read_jobs({JOBS: rows, ENVIRONMENTS: bases})
-    return [_finished_job(home, record, stored) for record, stored in zip(records, jobs, strict=True)]
+    decode = job_decoder({ENVIRONMENTS: bases})
+    jobs = map(_decode_stored, encoded)
+    # Segments are immutable, so they keep the forms of the release that wrote them.
+    return [_finished_job(home, upgrade_job(decode(with_stripped_parts(stored.record))), stored) for stored in jobs]
 
 
 def _finished_job(home: str, record: JobRecord, stored: _Stored) -> FinishedJob:
     job = Job(record, since_s=0.0)
-    job.load_tasks({index: _decode_task(row) for index, row in stored.tasks.items()})
+    job.load_tasks({index: upgrade_task(_decode_task(row), record.submitted_unix_s) for index, row in stored.tasks.items()})
     job.resume()
     job.first_start_unix_s = stored.first_start_unix_s
     return FinishedJob(home, job, stored.usage)

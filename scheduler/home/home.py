@@ -423,13 +423,13 @@ class Home(Component):
             self.intake.free_key(job)
             self._cancel(fx, job, "the submission could not be written to the ledger")
 
-    def _cancel(self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "") -> None:
+    def _cancel(self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "", unmet: bool = False) -> None:
         """Cancel a job, or only the tasks at the `chosen` positions."""
         if job.finished:
             return
         canceller = "" if by == job.record.owner else by
         stored_reason = f"cancelled by {by}" if canceller else reason
-        job.cancel(stored_reason, self._wall.unix_s(fx.now), chosen, canceller)
+        job.cancel(stored_reason, self._wall.unix_s(fx.now), chosen, canceller, unmet)
         self.gangs.on_cancelled(job, chosen)
         put_job(fx, job.record)
         indices = tuple((job.indices[first], job.indices[last]) for first, last in chosen)
@@ -450,9 +450,7 @@ class Home(Component):
             if job.pending_reasons and (overdue := deadlines.overdue_positions(job)) is not None:
                 self._cancel(fx, job, MISSED_DEADLINE, overdue)
         for job, reason, positions in self.eligibility.pop_cancellations():
-            if not (positions or job.finished):
-                job.record = msgspec.structs.replace(job.record, unmet=True)
-            self._cancel(fx, job, reason, positions)
+            self._cancel(fx, job, reason, positions, unmet=True)
 
     def on_update_job(self, fx: Effects, event: UpdateJob) -> int:
         """Start an update of a job's limits and return its revision. If this raises, the spec is unchanged."""

@@ -751,12 +751,14 @@ class Job:
         """A finished job's finish time, or its submission time if that is unknown."""
         return self.ended_unix_s or self.record.submitted_unix_s
 
-    def cancel(self, reason: str, unix_s: float, chosen: Ranges = (), canceller: str = "") -> None:
+    def cancel(self, reason: str, unix_s: float, chosen: Ranges = (), canceller: str = "", unmet: bool = False) -> None:
         """Mark the whole job, or the unattempted tasks at the `chosen` positions, as cancelled.
 
-        The caller stops live tasks. `canceller` is the user who requested this, unless that is the owner.
+        The caller stops live tasks. `canceller` is the user who requested this, unless that is the owner. `unmet`
+        means that a dependency can never be satisfied.
         """
-        self.record = msgspec.structs.replace(self.record, canceller=canceller or msgspec.UNSET)
+        unmet = unmet or (self.record.cancelled and bool(self.record.unmet))
+        self.record = msgspec.structs.replace(self.record, canceller=canceller or msgspec.UNSET, unmet=unmet or msgspec.UNSET)
         if not chosen:
             failed = tuple(self.failed_dependencies) or msgspec.UNSET
             self.record = msgspec.structs.replace(

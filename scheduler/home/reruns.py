@@ -174,4 +174,4 @@ def completing_rerun(jobs: JobTable, job: Job) -> Job | None:
 
 
 def _was_blocked(job: Job) -> bool:
-    return job.spec.kind is JobKind.BATCH and job.finished and job.record.is_cancelled_by_dependency
+    return job.spec.kind is JobKind.BATCH and job.finished and bool(job.record.unmet)

@@ -10,8 +10,6 @@ import msgspec
 from scheduler.model.encoding import UNCONVERTED, Encoder
 from scheduler.model.errors import BadMessage
 from scheduler.model.messages import Admit, BindRange, Item
-from scheduler.model.migrations import upgrade
-from scheduler.model.spec_converter import contains_specs
 
 MESSAGE_BYTES_MAX = 1_048_576
 """The maximum size of a message with several items."""
@@ -21,7 +19,6 @@ ITEMS_MAX = 4096
 _HEADER_BYTES_MAX = 8
 """An upper bound on the size of a MessagePack array's header."""
 
-_ITEMS_WITH_SPECS = frozenset(filter(contains_specs, Item.__subclasses__()))
 _any_item = reduce(or_, Item.__subclasses__())  # the union of all item types
 _decoder = msgspec.msgpack.Decoder(Annotated[tuple[_any_item, ...], msgspec.Meta(max_length=ITEMS_MAX)])  # type: ignore[valid-type]
 
@@ -51,14 +48,7 @@ def encode(items: Iterable[Item], size_max: int = MESSAGE_BYTES_MAX, encoder: En
 
 
 def decode(message: bytes, size_max: int = ITEM_BYTES_MAX) -> tuple[Item, ...]:
-    """Return the items of a message in the current form. Raises BadMessage if the message is too large or malformed."""
-    items = _decode_as_sent(message, size_max)
-    if _ITEMS_WITH_SPECS.isdisjoint(map(type, items)):
-        return items
-    return upgrade(items)
-
-
-def _decode_as_sent(message: bytes, size_max: int) -> tuple[Item, ...]:
+    """Return the items of a message. Raises BadMessage if the message is too large or malformed."""
     if len(message) > size_max:
         raise BadMessage(f"The message has {len(message)} bytes, but the limit is {size_max}.")
     try:
@@ -73,7 +63,7 @@ def split_items(message: bytes, types: tuple[type[Item], ...]) -> tuple[list[byt
     tags = (UNCONVERTED.encode(item_type.__struct_config__.tag) for item_type in types)
     if not any(tag in message for tag in tags):  # This saves decoding most messages.
         return [], [message]
-    items = _decode_as_sent(message, len(message))
+    items = decode(message, len(message))
     selected = [item for item in items if isinstance(item, types)]
     others = [item for item in items if not isinstance(item, types)]
     return list(encode(selected)), list(encode(others))
@@ -81,7 +71,7 @@ def split_items(message: bytes, types: tuple[type[Item], ...]) -> tuple[list[byt
 
 def drop_admit_requests(message: bytes, jobs: Set[int]) -> bytes | None:
     """Remove from a message the requests to start tasks of `jobs`. Return None if no items remain."""
-    sent = _decode_as_sent(message, len(message))
+    sent = decode(message, len(message))
     items = []
     for item in sent:
         request = item.request if isinstance(item, BindRange) else item

@@ -15,7 +15,6 @@ from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model import released_reasons
 from scheduler.model.environment import EnvironmentReference
 from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
@@ -230,8 +229,7 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     """The project whose services the job reaches by their short names, or ""."""
     deploy: Deploy = Deploy()
     literal_labels: bool = False
-    """Whether a label or variable merely looks like an option in the form of an earlier release (see
-    `migrations.py`)."""
+    """Whether a label or variable merely resembles an earlier release's form. Only `migrations/specs.py` reads it."""
     sizing: Sizing | None = None
     """The form of a batch script's request, or None if it is not known."""
     retry_memory_bytes: int = 0
@@ -459,22 +457,17 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     former_terms: tuple[FormerTerms, ...] = ()
     """The terms that updates have replaced, oldest first."""
     canceller: str | msgspec.UnsetType = msgspec.UNSET
-    """See `cancelled_by`."""
+    """The user who last cancelled the job or some of its tasks, unless that was the owner or the scheduler."""
     rerun_of: int | msgspec.UnsetType = msgspec.UNSET
     """See `first_run`."""
     unmet: bool | msgspec.UnsetType = msgspec.UNSET
-    """See `is_cancelled_by_dependency`."""
+    """Whether the job or some of its tasks were cancelled because a dependency could never be satisfied."""
     environment: EnvironmentReference | msgspec.UnsetType = msgspec.UNSET
     """Replaces `spec.env` in a stored row. It is never set in memory (see `records.read_jobs`)."""
     failed_dependencies: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     """The positions of the dependencies that had failed when the job was cancelled."""
     unblocked_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     """The time when holds and dependencies last stopped delaying the job's first attempt."""
-
-    @property
-    def is_cancelled_by_dependency(self) -> bool:
-        """Whether the whole job was cancelled because a dependency could never be satisfied."""
-        return self.unmet is True or released_reasons.is_unmet_dependency(self.why_cancelled)
 
     @property
     def first_run(self) -> int:
@@ -503,11 +496,6 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
         if is_unchanged or attempts == attempts_at_last_update:
             return self
         return msgspec.structs.replace(self, former_terms=(*self.former_terms, old)[-FORMER_TERMS_MAX:])
-
-    @property
-    def cancelled_by(self) -> str:
-        """The user who last cancelled the job or some of its tasks, or "" if that was the owner or the scheduler."""
-        return self.canceller or released_reasons.canceller(self.why_cancelled)
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
         if not self.own_time_limits:

@@ -128,10 +128,9 @@ GENERAL = (
     Option("", "notify", API_ONLY, "Notifications when the job starts or finishes.", fast=TEMPLATE),
     Option("", "deploy", API_ONLY, "Options that only a service has."),
     Option("", "project", API_ONLY, "Project that the job or service belongs to.",
-           "Its tasks reach the project's services by their short names."),
-    Option("", "literal_labels", API_ONLY, "Treat every label and variable as plain text.",
-           "Otherwise the [labels and variables of older clients](../internals/stored-formats.md#migrations), such as "
-           "`compose=PROJECT`, are translated into the fields that replaced them."),
+           "Its tasks reach the project's services by their short names.", since=2),
+    Option("", "literal_labels", API_ONLY, "Ignored in requests, because labels and variables are always plain text.",
+           fast=TEMPLATE),
     Option("", "script", API_ONLY,
         "Batch script to run instead of `argv`, with its working directory and its input and output files.",
            fast=TEMPLATE),

@@ -18,7 +18,8 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import Rows, read_table
 from scheduler.core.versioned_map import VersionedEntry, VersionedMap
 from scheduler.model.actions import ShareObjects, StoredObject
-from scheduler.model.migrations import upgrade
+from scheduler.migrations.rows import FORMAT
+from scheduler.migrations.specs import upgrade
 from scheduler.settings.shared import Component, Shared
 
 
@@ -52,7 +53,13 @@ class ObjectTable[E: VersionedEntry](Component):
 
     def on_stored(self, fx: Effects, values: Iterable[bytes]) -> None:
         """Merge encoded entries from the store. Raises msgspec.DecodeError, with nothing changed, for a bad one."""
-        self.merge(fx, [upgrade(self._decode(value)) for value in values])
+        stored: list[Any] = [self._decode(value) for value in values]
+        entries = upgrade(stored)
+        self.merge(fx, entries)
+        if entries is not stored and self._cluster_version.allows(FORMAT):
+            # Rewrite the old forms. Every node derives the same successor, which loses to any real change.
+            changed = (new for new, old in zip(entries, stored, strict=True) if new is not old)
+            self.share(fx, (msgspec.structs.replace(new, version=new.version + 1) for new in changed), announce=False)
 
     def on_timer(self, fx: Effects) -> None:
         """Discard the expired entries."""

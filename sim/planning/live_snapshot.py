@@ -10,7 +10,7 @@ from pathlib import Path
 import msgspec
 
 from scheduler.model.job import JobKind, State
-from scheduler.model.migrations import upgrade
+from scheduler.migrations.specs import upgrade
 from scheduler.model.ranges import ranges_contain, size
 from scheduler.model.reduction import Reducer, Unreadable
 from scheduler.model.task import AllocationId, TaskRecord
@@ -102,7 +102,7 @@ def decode_page(body: bytes, ignored: set[str] | None = None) -> NodeSnapshot:
         omitted = Reducer().reduce(page, NodeSnapshot)
         if ignored is not None:
             ignored.update(omitted)
-        return upgrade(_decode_page(msgspec.json.encode(page)))
+        return upgrade(_decode_page(msgspec.json.encode(page)))  # Agents of release 0.10 send the forms of 0.4.
     except (msgspec.DecodeError, Unreadable) as error:
         raise BadValue("snapshot", error, "The node must run the same version of Fofoca as this command.") from None
 

@@ -22,13 +22,6 @@ from scheduler.queries.views import JobSummary
 SPLIT_ROWS = 2_000
 ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s")
 """The fields with which a node merges and filters the lists of other nodes, and a client selects its rows."""
-IMPLIED_FIELDS = {
-    "asked.flexible": "asked.nodes",
-    "asked.script_components": "asked.components",
-    "asked.is_placeholder": "asked.directory",
-    "asked.deadline_unix_s": "asked.time_limit_s",
-}
-"""Maps a field to an older one that also selects it, because released clients name only the older one."""
 FIELDS = frozenset(
     (*JobSummaryDocument.__struct_fields__, *(f"asked.{name}" for name in AskedDocument.__struct_fields__))
 )
@@ -158,7 +151,6 @@ def _selecting_decoder(fields: frozenset[str]) -> msgspec.json.Decoder[Any]:
     """Return a decoder that skips all other fields, and leaves the values of these encoded."""
     # The decoder is fastest if it has the fields in the order of the row.
     selected = fields.union(ALWAYS_SENT)
-    selected |= {implied for implied, name in IMPLIED_FIELDS.items() if name in fields}
     types: dict[str, Any] = {name: msgspec.Raw for name in JobSummaryDocument.__struct_fields__ if name in selected}
     request_types = {name: msgspec.Raw for name in AskedDocument.__struct_fields__ if f"asked.{name}" in selected}
     if request_types:

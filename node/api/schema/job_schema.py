@@ -13,7 +13,8 @@ import msgspec
 import msgspec.inspect
 from msgspec.structs import replace
 
-from node.api.schema.old_requests import translated
+from scheduler.migrations.specs import marked_as_current
+from scheduler.model.request_variables import without_derived_variables
 from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
 from node.images.errors import ImageError
@@ -134,7 +135,7 @@ def job_spec(job: JobBody, prefix: str, escaped: bool = True) -> JobSpec:
         )
         if job.gang is not None:
             spec = replace(spec, gang=_with_implied_amounts(job.gang, job))
-        return translated(spec, job.is_service)
+        return marked_as_current(without_derived_variables(spec), job.is_service)
     except InvalidValue as error:
         if not prefix:
             raise

@@ -11,7 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from node.api.schema.job_schema import decode_plain
-from node.api.schema.old_requests import with_literal_flag, with_translated_fields
+from scheduler.migrations.specs import marked_as_current
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import ROOT_TARGET, Files
@@ -33,7 +33,6 @@ def fields_of(body: bytes) -> Mapping[str, Any]:
 
 def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpec:
     """Return `old` with the fields listed in `named` taken from `new`."""
-    named = with_translated_fields(named, new)
     changes: dict[str, Any] = {}
     for field in msgspec.structs.fields(JobSpec):
         old_value = getattr(old, field.name)
@@ -59,9 +58,7 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
         changes["files"] = _with_inherited_access(old.files, changes["files"], named["files"])
         changes["files"] = _with_container_root(old.files, changes["files"])
     changed = replace(old, **changes, request=with_exclusive_cores(request, changes.get("limits", old.limits)))
-    if old.literal_labels or new.literal_labels:
-        return with_literal_flag(changed, is_service=old.kind is JobKind.SERVICE)
-    return changed
+    return marked_as_current(changed, is_service=old.kind is JobKind.SERVICE)
 
 
 def _with_tied_limits(old: JobSpec, limit: Resources, request: Resources, named: Mapping[str, Any]) -> Resources:

@@ -22,9 +22,8 @@ from node.images.stack import ContainerUser, ImageStack
 from scheduler.model.allocated import has_all_memory, inferred_grant
 from scheduler.model.gang_members import ranks_by_node, runs_script
 from scheduler.model.job import JobKind, JobSpec
-from scheduler.model.label_form import in_label_form
 from scheduler.model.layout import RANK_STRIDE
-from scheduler.model.migrations import upgrade
+from scheduler.migrations.specs import upgrade
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import LISTED_PEERS_MAX, Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min
@@ -184,7 +183,7 @@ def _host(text: str) -> tuple[str, str]:
 
 def labels_of(allocation: Allocation) -> tuple[tuple[str, str], ...]:
     """Return the labels that store an allocation with its container, for an agent that has lost its ledger."""
-    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(in_label_form(allocation))).decode("ascii")),)
+    return ((ALLOCATION, b64encode(msgspec.msgpack.encode(allocation)).decode("ascii")),)
 
 
 def allocation_of(spec: ContainerSpec | None) -> Allocation | None:

@@ -8,6 +8,7 @@ from node.features.backup.merge import merge, parts_of
 from node.ledger.protocol import Content
 from node.ledger.row_check import node_number
 from scheduler import Scheduler, SchedulerConfig
+from scheduler.migrations.rows import converted
 from scheduler.queries.dependencies import DataKind, Workload, identifiers
 from scheduler.queries.needed_images import images_of
 
@@ -27,7 +28,7 @@ def find_needs(ledgers: Sequence[Content], unix_s: float, named_images: Collecti
 
     `named_images` has the digests of the imported images that have a name. If it is None, images are not checked.
     """
-    nodes = _load_parts(ledgers, unix_s)
+    nodes = _load_parts([converted(rows) for rows in ledgers], unix_s)
     workloads = []
     for node in nodes:
         for workload in node.workloads():

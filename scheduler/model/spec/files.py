@@ -24,6 +24,8 @@ HOMES = "homes"
 PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume that contains the users' personal volumes, each as a directory."""
 BUILD_CACHE_VOLUME = "build-cache"
+ROOT_MOUNT = "/.root-volume"
+"""The target by which a container's runtime recognizes its root volume."""
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
 CHECKPOINT_INTERVAL_S_MAX = 7 * 86_400
@@ -366,6 +368,8 @@ def _check_targets(files: Files) -> None:
     roots = [volume.name for volume in files.volumes if volume.target == ROOT_TARGET]
     expected = "Only one user volume can be mounted at /."
     require(roots in ([], [PERSONAL_VOLUMES_ROOT]), "files.volumes.target", ROOT_TARGET, expected)
+    is_reserved = any(volume.target == ROOT_MOUNT for volume in files.volumes)
+    require(not is_reserved, "files.volumes.target", ROOT_MOUNT, "This path is reserved. For a root volume, use /.")
     personal_targets = {volume.target for volume in files.volumes if volume.name == PERSONAL_VOLUMES_ROOT}
     nestable = personal_targets - set(files.volume_files)
     nestable |= {tmpfs.target for tmpfs in files.tmpfs}

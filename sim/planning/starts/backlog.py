@@ -10,7 +10,6 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.job import JobKind, JobSpec, OnLost
-from scheduler.model.migrations import upgrade
 from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
 from scheduler.model.spec.placement import Placement
 from scheduler.model.spec.queueing import After, Dependency
@@ -95,7 +94,7 @@ class Backlog:
     def _plan(self, job: ActiveJob) -> PlannedJob:
         shape = self._shapes.get((job.owner, job.shape))
         if shape is None:
-            spec = upgrade(_decode_spec(job.shape))
+            spec = _decode_spec(job.shape)
             policy = self._queue.policy
             specs = spec, *policy.in_other_partitions(job.owner, spec).values()
             options = [self._queue.describe(job.owner, option) for option in specs]

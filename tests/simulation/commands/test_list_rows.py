@@ -3,7 +3,7 @@
 from fofoca_cli.slurm import brief_lists
 from fofoca_cli.slurm.output.accounting import COLUMNS
 from fofoca_cli.slurm.output.job_columns import BY_LETTER, BY_NAME
-from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS, IMPLIED_FIELDS
+from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, record_failed_step, record_requests, request, submit
 from tests.simulation.commands.shell import with_shell
@@ -14,7 +14,7 @@ class BriefDocument(dict):
 
     def __init__(self, values, prefix):
         super().__init__(values)
-        sent = {*ALWAYS_SENT, *IMPLIED_FIELDS, "asked", "steps", *brief_lists.BRIEF_FIELDS.split(",")}
+        sent = {*ALWAYS_SENT, "asked", "steps", *brief_lists.BRIEF_FIELDS.split(",")}
         self.omitted = FIELDS - sent
         self.prefix = prefix
 

@@ -15,8 +15,7 @@ from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.slurm_variables import restart_count, slurm_job_id
 from node.containers.runtime.spec import ContainerSpec
 from node.network.interface import NetworkSpec
-from scheduler.model.label_form import in_label_form
-from scheduler.model.migrations import upgrade
+from scheduler.migrations.specs import upgrade
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import TaskRange
 
@@ -37,7 +36,7 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
     env = tuple(
         (name, value) for name, value in first.env if name not in task_variables and (name, value) != default_hostname
     )
-    label = b64encode(msgspec.msgpack.encode(in_label_form(work))).decode("ascii")
+    label = b64encode(msgspec.msgpack.encode(work)).decode("ascii")
     return replace(first, name=str(work.id), env=env, labels=((RANGE, label),))
 
 

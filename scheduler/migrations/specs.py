@@ -1,24 +1,24 @@
-"""Convert the data of every earlier release to the current form.
+"""Convert the job specs of earlier releases.
 
-Earlier releases had to read each other's data, so they stored newer features in labels, variables and constraints.
-The numbered migrations below turn these into typed fields. Their result equals the spec that the same input produces
-today, so a redeployment after an upgrade restarts nothing.
+Those releases stored newer features in labels, variables and constraints. The numbered migrations below turn these
+into typed fields. Their result equals the spec that the same input produces today, so a redeployment after an upgrade
+restarts nothing.
 
-Every migration leaves current data unchanged. Readers therefore call `upgrade` on whatever they decode, and need not
-know which release wrote it. `label_form.py` has the opposite direction.
+Today such labels and variables are plain text. A spec that has one records this itself (`marked_as_current`), because
+specs of all releases end up side by side in archive segments, containers, cluster objects and merged backups.
 """
 
 import re
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from hashlib import blake2b
 
-import msgspec
 from msgspec.structs import replace
 
 from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.request_variables import with_sizing
+from scheduler.model.request_variables import COUNT_VARIABLES, CPUS_ON_NODE, MEMORY_VARIABLES, TOTAL_GPUS, TRES_PER_TASK, without_derived_variables
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
 from scheduler.model.spec.files import ROOT_TARGET, USER_ID_MAX, Secret
-from scheduler.model.spec_converter import SpecConverter
+from scheduler.migrations.spec_converter import SpecConverter
 
 PROJECT_LABEL = "compose="
 ALIAS_LABEL = "alias="
@@ -30,7 +30,6 @@ EXTERNAL_LABEL = "fofoca.external="
 READABLE_LABEL = "fofoca.readable="
 GROUP_LABEL = "fofoca.group="
 """The prefixes of `HASH.MASK` and `HASH.GID.MASK`. HASH is the `secrets_hash`, and bit N of MASK selects secret N."""
-RESERVED_PREFIXES = (ALIAS_LABEL, COMPLETION_LABEL, GLOBAL_LABEL, EXTERNAL_LABEL, READABLE_LABEL, GROUP_LABEL)
 VOLUME_VARIABLES = {"FOFOCA_ANONYMOUS_VOLUMES": "volumes", "FOFOCA_IMAGE_VOLUMES": "image_volumes"}
 """The field of `Deploy` that each variable stands for. A value lists paths, separated by ":"."""
 OLD_ROOT_TARGET = "/.root-volume"
@@ -160,6 +159,48 @@ def _7_instance_volumes(spec: JobSpec) -> JobSpec:
     return replace(spec, env=env, deploy=replace(spec.deploy, **paths))
 
 
+def _9_sizing(spec: JobSpec) -> JobSpec:
+    if spec.sizing is not None or spec.literal_labels or spec.script is None or not spec.script.has_text:
+        return spec
+    env = dict(spec.env)
+    if "SLURM_SUBMIT_DIR" not in env:  # It shows that a client up to release 0.8 has described the request.
+        return spec
+    return without_derived_variables(replace(spec, sizing=_inferred_sizing(spec, env)))
+
+
+def _inferred_sizing(spec: JobSpec, env: Mapping[str, str]) -> Sizing:
+    """Read only the form of the request. A user can set the variables to anything, so amounts come from `request`."""
+    unit = next((unit for unit, name in MEMORY_VARIABLES.items() if name in env), MemoryUnit.ALL)
+    # A rerun with --memory left a job with --mem=0 its limit, and added the variable.
+    has_all_memory = unit is MemoryUnit.ALL or (unit is MemoryUnit.NODE and spec.limit.memory_bytes > 1 << 40)
+    only_memory = spec.queueing.exclusive and has_all_memory and CPUS_ON_NODE in env
+    if only_memory:
+        unit = MemoryUnit.ALL
+    elif unit is MemoryUnit.ALL and not spec.queueing.exclusive:
+        unit = MemoryUnit.NODE
+    is_per_node = "SLURM_GPUS_PER_NODE" in env
+    has_task_gpus = not is_per_node and ("SLURM_GPUS_PER_TASK" in env or "gpu" in env.get(TRES_PER_TASK, ""))
+    _, _, total_gpus = env.get(TOTAL_GPUS, "").rpartition(":")
+    return Sizing(
+        memory_per=unit,
+        only_memory=only_memory,
+        has_task_count="SLURM_NTASKS" in env,
+        tasks_per_node=_count(env.get(COUNT_VARIABLES["tasks_per_node"], "")),
+        tasks_per_gpu=_count(env.get(COUNT_VARIABLES["tasks_per_gpu"], "")),
+        cpus_per_task=_count(env.get(COUNT_VARIABLES["cpus_per_task"], "")),
+        cpus_per_gpu=_count(env.get(COUNT_VARIABLES["cpus_per_gpu"], "")),
+        total_gpus=0 if is_per_node or has_task_gpus else _count(total_gpus),
+        has_task_gpus=has_task_gpus,
+        overcommit="SLURM_OVERCOMMIT" in env,
+        one_thread_per_core=env.get("SLURM_THREADS_PER_CORE") == "1" or env.get("SLURM_HINT") == "compute_bound",
+        is_heterogeneous="FOFOCA_COMPONENTS" in env,
+    )
+
+
+def _count(text: str) -> int:
+    return int(text) if text.isdecimal() and len(text) <= 12 else 0
+
+
 JOB_MIGRATIONS: tuple[Callable[[JobSpec], JobSpec], ...] = (
     _1_project,
     _2_external_volumes,
@@ -177,7 +218,19 @@ def upgrade_spec(spec: JobSpec, is_service: bool) -> JobSpec:
         migrations = SERVICE_MIGRATIONS if is_service else JOB_MIGRATIONS
         for migrate in migrations:
             spec = migrate(spec)
-    return with_sizing(spec) if spec.sizing is None else spec  # Migration 9
+    return _9_sizing(spec)
+
+
+def marked_as_current(spec: JobSpec, is_service: bool) -> JobSpec:
+    """Return a new or changed spec whose labels and variables no migration will convert.
+
+    `literal_labels` is set only if that is needed, so that the spec still equals its stored predecessor.
+    """
+    unmarked = replace(spec, literal_labels=False) if spec.literal_labels else spec
+    as_old = upgrade_spec(unmarked, is_service)
+    if as_old is unmarked or (as_old.placement, as_old.env, as_old.sizing) == (spec.placement, spec.env, spec.sizing):
+        return unmarked
+    return replace(spec, literal_labels=True)
 
 
 def upgrade_constraint(constraint: Constraint) -> Constraint:
@@ -195,20 +248,4 @@ def upgrade_constraint(constraint: Constraint) -> Constraint:
 
 
 upgrade = SpecConverter(upgrade_spec, upgrade_constraint)
-"""Return a record, message or definition with all its specs and constraints in the current form."""
-
-
-def upgrade_job_row(row: bytes) -> bytes:
-    """Migration 8: move the parts of a finished job's spec back from `stripped`, before the row is decoded.
-
-    Raises msgspec.DecodeError if the row is damaged.
-    """
-    # Searching for the encoded key avoids decoding the other rows. In MessagePack, 0xa8 starts a string of 8 bytes.
-    if b"\xa8stripped" not in row:
-        return row
-    record = msgspec.msgpack.decode(row, type=dict[str, msgspec.Raw])
-    spec = msgspec.msgpack.decode(record.get("spec", b""), type=dict[str, msgspec.Raw])
-    if "stripped" in spec:
-        parts = msgspec.msgpack.decode(spec.pop("stripped"), type=bytes)
-        spec |= msgspec.msgpack.decode(parts, type=dict[str, msgspec.Raw])
-    return msgspec.msgpack.encode({**record, "spec": spec})
+"""Return a record or definition with all its specs and constraints in the current form."""

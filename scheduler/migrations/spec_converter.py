@@ -1,4 +1,4 @@
-"""Convert the job specs and constraints inside any record, message or definition.
+"""Convert the job specs and constraints inside any record or definition.
 
 The places to convert are derived from the structs' annotations, so a new struct that contains a spec needs no code.
 """
@@ -50,15 +50,15 @@ class SpecConverter:
         return value
 
 
-def contains_specs(annotation: Any) -> bool:
+def _contains_specs(annotation: Any) -> bool:
     """Return whether a value of this type can contain a spec or a constraint."""
     if isinstance(annotation, type) and issubclass(annotation, msgspec.Struct):
         return annotation in (JobSpec, Constraint) or bool(_fields_to_convert(annotation))
-    return any(map(contains_specs, get_args(annotation)))
+    return any(map(_contains_specs, get_args(annotation)))
 
 
 @cache
 def _fields_to_convert(kind: type) -> tuple[str, ...]:
     if not issubclass(kind, msgspec.Struct):
         return ()
-    return tuple(field.name for field in msgspec.structs.fields(kind) if contains_specs(field.type))
+    return tuple(field.name for field in msgspec.structs.fields(kind) if _contains_specs(field.type))
