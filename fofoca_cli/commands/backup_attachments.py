@@ -41,7 +41,7 @@ def with_attachments(state: BinaryIO, passphrase: str, recipient: Recipient, *, 
     if not needed:
         yield from stored_data.chunks_of(state)
         return
-    writer = archive.MessageWriter(recipient)
+    writer = archive.Writer(recipient)
     yield from writer.rewrite(state, passphrase, fields)
     agents = connect.agents()
     # Files come first, because they are smaller and more likely to be missing.

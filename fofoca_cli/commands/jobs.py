@@ -40,7 +40,7 @@ from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
 from scheduler.model.ranges import index_ranges, ranges_contain
-from scheduler.model.released_reasons import is_out_of_memory
+from scheduler.model.reason_tags import is_out_of_memory
 lazy from scheduler.model.resources import format_amount
 lazy from scheduler.model.spec.user import HOST_IMAGE
 

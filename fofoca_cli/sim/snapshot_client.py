@@ -29,7 +29,7 @@ def fetch_snapshot() -> Live:
         after: int | None = 0
         try:
             while after is not None and len(pages) < PAGES_MAX:
-                response = agents.get_node_snapshot(name, after=after, all_fields=1)
+                response = agents.get_node_snapshot(name, after=after, all_fields=1)  # Release 0.10 needs it.
                 pages.append(decode_page(response.body, ignored))
                 after = pages[-1].next
         except ApiProblem as error:

@@ -17,7 +17,6 @@ from fofoca.documents import (
 from fofoca_cli.slurm.component_rows import components_of, only_component
 from fofoca_cli.slurm.jobs import JobRow, ListedJob, parse_indices, untried_id
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
-from scheduler.model import released_reasons
 from scheduler.model.ranges import intersect_ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
 
@@ -219,7 +218,7 @@ def _result_or_empty(attempt: TaskDocument | PreviousAttemptDocument) -> Partial
 
 
 def _was_preempted(attempt: TaskDocument | PartialTaskDocument | PreviousAttemptDocument) -> bool:
-    return bool(attempt.get("preempted_unix_s")) or released_reasons.is_preemption(attempt.get("reason", ""))
+    return bool(attempt.get("preempted_unix_s"))
 
 
 def state_of(state: str, result: PartialResultDocument, frozen: bool, was_preempted: bool = False) -> str:

@@ -22,7 +22,7 @@ from fofoca_cli.slurm.limit_reasons import limit_reason
 from fofoca_cli.slurm.site_settings import DEFAULT_PARTITION
 from node.base.notation.host_lists import compress_hosts
 from node.base.notation.task_ranges import ELEMENTS_FROM, element_number, parse_ranges
-from scheduler.model import released_reasons
+from scheduler.model import reason_tags
 from scheduler.model.job_id import element_id
 from scheduler.model.ranges import Ranges, intersect_ranges, sequence_of
 lazy from scheduler.model.task import count_restarts
@@ -404,7 +404,7 @@ class JobRow:
         if code == "never-met":
             return "DependencyNeverSatisfied"
         if kind == "limit":
-            limit = self.job.get("why_limit") or released_reasons.limit_in(detail)
+            limit = self.job.get("why_limit")
             if code == "licence":
                 return "Licenses"
             return limit_reason(limit) or _REASONS[kind]
@@ -459,7 +459,7 @@ class JobRow:
         """Whether the launcher could not open the job's input or output file, in which case it exits with 1."""
         if "not_started" in self.result and "billing_weights" in self.result:
             return self.result["not_started"] and self.result["exit_code"] == 1
-        return released_reasons.is_file_failure(self.result.get("last_lines", ""))
+        return reason_tags.is_file_failure(self.result.get("last_lines", ""))
 
     @property
     def crash(self) -> int:

@@ -4,7 +4,6 @@ import re
 from collections.abc import Sequence
 
 from fofoca.errors import ApiProblem
-from scheduler.model import released_reasons
 
 _KINDS = ("user", "account", "association", "qos")
 _RESOURCES = {"cpu": "Cpu", "memory": "Memory", "nodes": "Node", "billing": "Billing", "tasks": "Unknown"}
@@ -22,7 +21,7 @@ _IRREGULAR = re.compile(r"GrpCpu|GrpNode|GrpMem|CpuPer|NodePer")
 
 def refusal_reason(problem: ApiProblem) -> str:
     """Return Slurm's reason for the limit that refused a request, or "" if no limit did."""
-    return limit_reason(problem.document.get("limit") or released_reasons.limit_in(str(problem)))
+    return limit_reason(problem.document.get("limit"))
 
 
 def _partition_reason(dimension: str) -> str:

@@ -11,7 +11,6 @@ import trio
 from node.base.errors import Conflict, DiskFull
 from node.ledger.origin import LedgerOrigin, origin
 from node.ledger.protocol import LedgerCorrupt, LedgerFull
-from node.ledger.reduced_rows import reductions
 from node.ledger.row_check import check_rows
 from node.ledger.sqlite import database_file
 
@@ -34,16 +33,16 @@ class LedgerBackups:
         self._path.unlink(missing_ok=True)  # left by an agent killed during a backup
         self._lock = trio.Lock()
 
-    async def make(self, *, for_clients: bool = False) -> AsyncGenerator[bytes]:
+    async def make(self, *, verify: bool = False) -> AsyncGenerator[bytes]:
         """Copy the current ledger and return a stream of its bytes. Raises DiskFull or LedgerError on failure.
 
-        With `for_clients`, the copy is validated and its rows are reduced. Damage then raises Conflict.
+        With `verify`, a damaged row raises Conflict.
         """
         async with self._lock:
             try:
                 await self._copy(self._path, origin("backup", self._home, self._cluster))
-                if for_clients:
-                    await trio.to_thread.run_sync(_prepare_for_clients, self._path)
+                if verify:
+                    await trio.to_thread.run_sync(_verify, self._path)
                 file_fd = os.open(self._path, os.O_RDONLY | os.O_CLOEXEC)
             except LedgerFull:
                 raise DiskFull(
@@ -54,12 +53,11 @@ class LedgerBackups:
         return _chunks(file_fd)
 
 
-def _prepare_for_clients(path: Path) -> None:
+def _verify(path: Path) -> None:
     try:
         with closing(database_file.connect_to_copy(path)) as connection:
             rows = database_file.read_all(connection, path)
         check_rows(rows, "its copy")
-        database_file.reduce_copy(path, list(reductions(rows)))
     except LedgerCorrupt as error:
         raise Conflict(f"Cannot back up the ledger. {error}") from None
     except (sqlite3.Error, OSError) as error:

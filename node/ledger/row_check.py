@@ -63,7 +63,6 @@ _KINDS: dict[str, tuple[type, Callable[[str, Any], object]]] = {
     USAGE: (UsageTotals, lambda key, record: "/" in key),
 }
 """For each table, the row type and a check that a row is stored under its own key. Shared rows come first."""
-ROW_TYPES = {table: kind for table, (kind, _) in _KINDS.items()}
 _NUMBERS = (
     (META, "sequence"), (META, "epoch"), (META, DRAIN_KEY), (AGENT_TABLE, NUMBER_KEY), (AGENT_TABLE, LONG_NUMBER_KEY),
 )  # fmt: skip

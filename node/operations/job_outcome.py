@@ -3,7 +3,7 @@
 from fofoca.documents import JobDocument, TaskDocument
 from node.base.plain_text import printable
 from scheduler.model.formatting import format_size
-from scheduler.model.released_reasons import is_out_of_memory
+from scheduler.model.reason_tags import is_out_of_memory
 
 FAILED_TASKS_SHOWN = 3
 

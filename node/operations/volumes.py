@@ -29,7 +29,6 @@ from node.operations.program import (
     user_name,
     warning,
 )
-from scheduler.model import released_reasons
 from scheduler.model.formatting import abbreviate_list, did_you_mean, format_size
 from scheduler.model.job_warning import as_advice, as_cost, as_delay
 from scheduler.model.reasons import MOVE_FAILED_CODE
@@ -307,8 +306,7 @@ class AwaitRepositories(Step, frozen=True):
 
 
 def _is_still_moving(backups: BackupPolicyDocument) -> bool:
-    code = backups.get("error_code") or released_reasons.backup_error_code(backups["error"])
-    return backups["is_moving"] and code != MOVE_FAILED_CODE
+    return backups["is_moving"] and backups.get("error_code") != MOVE_FAILED_CODE
 
 
 def repositories_on(nodes: Sequence[str]) -> Program[list[BackupPolicyDocument]]:

@@ -54,6 +54,8 @@ class Kind[V]:
     """Returns the data that must not be pruned or expire while the object exists."""
     is_backed_up: bool = True
     """False if the objects would be wrong on the new hosts of a restored cluster."""
+    upgrade: Callable[[V], V] = lambda value: value
+    """Converts an object of an earlier release, which any node's replica or a backup can still bring."""
 
     @cached_property
     def _decoder(self) -> msgspec.msgpack.Decoder[V]:
@@ -67,7 +69,7 @@ class Kind[V]:
         if not record.value:
             return None
         if self.own_version is None:
-            return self._decoder.decode(record.value)
+            return self.upgrade(self._decoder.decode(record.value))
         entries = self.own_version.decode_list(record.value)
         if len(entries) != 1:
             raise ValueError("the record does not contain exactly one valid entry")

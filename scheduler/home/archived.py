@@ -8,10 +8,10 @@ import msgspec
 from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import ENVIRONMENTS, JOBS, META, Rows, encode_job_row, job_decoder
-from scheduler.migrations.rows import upgrade_job, upgrade_task, with_stripped_parts
+from scheduler.core.records import ENVIRONMENTS, META, Rows, encode_job_row, job_decoder
 from scheduler.home.aliases import component_ids
 from scheduler.home.jobs import Job
+from scheduler.migrations.rows import upgrade_job, upgrade_task, with_stripped_parts
 from scheduler.model.encoding import Encoder
 from scheduler.model.events import Event
 from scheduler.model.job import JobRecord, JobSpec
@@ -97,7 +97,9 @@ def decode_jobs(home: str, encoded: Iterable[bytes], bases: Mapping[str, bytes])
 
 def _finished_job(home: str, record: JobRecord, stored: _Stored) -> FinishedJob:
     job = Job(record, since_s=0.0)
-    job.load_tasks({index: upgrade_task(_decode_task(row), record.submitted_unix_s) for index, row in stored.tasks.items()})
+    job.load_tasks(
+        {index: upgrade_task(_decode_task(row), record.submitted_unix_s) for index, row in stored.tasks.items()}
+    )
     job.resume()
     job.first_start_unix_s = stored.first_start_unix_s
     return FinishedJob(home, job, stored.usage)

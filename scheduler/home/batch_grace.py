@@ -7,7 +7,7 @@ failover agent uses the host's name but has none of its tasks, so its responses 
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobKind, State
-from scheduler.model.released_reasons import is_set_down
+from scheduler.model.reason_tags import is_set_down
 from scheduler.placement.node import Membership
 from scheduler.placement.requirements import failover_host
 from scheduler.settings.shared import Component

@@ -423,7 +423,9 @@ class Home(Component):
             self.intake.free_key(job)
             self._cancel(fx, job, "the submission could not be written to the ledger")
 
-    def _cancel(self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "", unmet: bool = False) -> None:
+    def _cancel(
+        self, fx: Effects, job: Job, reason: str, chosen: Ranges = (), by: str = "", unmet: bool = False
+    ) -> None:
         """Cancel a job, or only the tasks at the `chosen` positions."""
         if job.finished:
             return

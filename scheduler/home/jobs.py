@@ -758,7 +758,9 @@ class Job:
         means that a dependency can never be satisfied.
         """
         unmet = unmet or (self.record.cancelled and bool(self.record.unmet))
-        self.record = msgspec.structs.replace(self.record, canceller=canceller or msgspec.UNSET, unmet=unmet or msgspec.UNSET)
+        self.record = msgspec.structs.replace(
+            self.record, canceller=canceller or msgspec.UNSET, unmet=unmet or msgspec.UNSET
+        )
         if not chosen:
             failed = tuple(self.failed_dependencies) or msgspec.UNSET
             self.record = msgspec.structs.replace(

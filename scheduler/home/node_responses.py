@@ -19,7 +19,6 @@ from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
-from scheduler.model import released_reasons
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
 from scheduler.model.job import OnLost
 from scheduler.model.job_warning import WarningCode
@@ -99,7 +98,7 @@ class NodeResponses(HomeComponent):
         else:
             reason = _describe_refusal(node, response)
         self._fast_path.refused(fx.now)
-        is_reserved = response.code == WarningCode.RESERVED or released_reasons.is_reservation(response.cause)
+        is_reserved = response.code == WarningCode.RESERVED
         if job is not None and is_reserved:
             self._restarts.node_reserved(fx, job, node, response.cause)
         refused_members = []

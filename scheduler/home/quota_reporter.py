@@ -22,7 +22,7 @@ from scheduler.model.task import AllocationId
 from scheduler.model.task_range import occupancy_s
 from scheduler.settings.exclusive_jobs import ExclusiveJobs
 from scheduler.settings.inherited import with_terms
-from scheduler.settings.job_limits import job_limit_violations, limit_tag
+from scheduler.settings.job_limits import job_limit_violations
 from scheduler.settings.licence_releases import LicenceReleases
 from scheduler.settings.quota_texts import describe_limit
 from scheduler.settings.quotas import (
@@ -54,7 +54,7 @@ def submission_refusal(settings: ClusterSettings, quota: str, dimension: str) ->
     """Return the error for a submission that exceeds a limit on unfinished jobs."""
     return OwnerOverloaded(
         f"Cannot submit more jobs: {describe_exhausted(settings, quota, dimension)}. "
-        f"Wait for jobs to finish, or cancel some. {limit_tag(quota, dimension)}",
+        "Wait for jobs to finish, or cancel some.",
         limit=(quota, dimension),
     )
 

@@ -192,7 +192,7 @@ class JobUpdates(Component):
             raise JobBusy(f"Tasks of job {job.id} are starting. Try again in a moment, or hold the job first.")
         if pending and is_longer(event.spec.time_limit_s, job.spec.time_limit_s):  # It would block the other tasks too.
             for violation in exceeded_quotas(self._settings, job.record.owner, event.spec, job.exclusive_demand.total):
-                raise LimitExceeded(f"Cannot update job {job.id}: {violation}", limit=violation.limit)
+                raise LimitExceeded(f"Cannot update job {job.id}: {violation.text}.", limit=violation.limit)
         return pending
 
     def _affected_attempts(self, job: Job, tasks: Ranges, *, required: bool) -> dict[AllocationId, str]:

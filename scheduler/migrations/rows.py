@@ -31,7 +31,7 @@ from scheduler.model.site import SiteRecord
 from scheduler.model.task import PreviousAttempt, State, TaskRecord
 
 FORMAT = 11
-"""The cluster version from which no agent writes the forms that this module converts. Raise it with a new conversion."""
+"""The cluster version from which no agent writes the forms that are converted here. Raise it with a new conversion."""
 FORMAT_ROW = Put(META, "format", b"%d" % FORMAT)
 _TYPES = {
     SERVICES: ServiceEntry,

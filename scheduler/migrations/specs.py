@@ -14,11 +14,18 @@ from hashlib import blake2b
 
 from msgspec.structs import replace
 
-from scheduler.model.job import Constraint, JobSpec, Operator
-from scheduler.model.request_variables import COUNT_VARIABLES, CPUS_ON_NODE, MEMORY_VARIABLES, TOTAL_GPUS, TRES_PER_TASK, without_derived_variables
-from scheduler.model.spec.sizing import MemoryUnit, Sizing
-from scheduler.model.spec.files import ROOT_TARGET, USER_ID_MAX, Secret
 from scheduler.migrations.spec_converter import SpecConverter
+from scheduler.model.job import Constraint, JobSpec, Operator
+from scheduler.model.request_variables import (
+    COUNT_VARIABLES,
+    CPUS_ON_NODE,
+    MEMORY_VARIABLES,
+    TOTAL_GPUS,
+    TRES_PER_TASK,
+    without_derived_variables,
+)
+from scheduler.model.spec.files import ROOT_TARGET, USER_ID_MAX, Secret
+from scheduler.model.spec.sizing import MemoryUnit, Sizing
 
 PROJECT_LABEL = "compose="
 ALIAS_LABEL = "alias="

@@ -128,7 +128,7 @@ GENERAL = (
     Option("", "notify", API_ONLY, "Notifications when the job starts or finishes.", fast=TEMPLATE),
     Option("", "deploy", API_ONLY, "Options that only a service has."),
     Option("", "project", API_ONLY, "Project that the job or service belongs to.",
-           "Its tasks reach the project's services by their short names.", since=2),
+           "Its tasks reach the project's services by their short names."),
     Option("", "literal_labels", API_ONLY, "Ignored in requests, because labels and variables are always plain text.",
            fast=TEMPLATE),
     Option("", "script", API_ONLY,

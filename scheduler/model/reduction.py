@@ -1,10 +1,9 @@
-"""Reduce an encoded record to the fields and values that an older reader accepts.
+"""Reduce an encoded record to the fields and values that this release accepts.
 
 The parts of a spec and the settings reject unknown fields, and enums reject unknown values. That protects agents, but
 it would stop a client that only summarizes or simulates the records of a newer release. Never run a reduced record.
 """
 
-from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from functools import cache
 from typing import Any
@@ -15,18 +14,16 @@ _type_info = cache(inspect.type_info)
 
 
 class Unreadable(ValueError):
-    """A value has no form that the reader accepts, such as a new kind of setting."""
+    """A value has no form that this release accepts, such as a new kind of setting."""
 
 
 class Reducer:
     """Removes unknown names from values that were decoded without a type.
 
-    `names` has the reader's fields of each strict struct and its values of each enum, by class name. Without it, the
-    reader is this release. An unknown value removes the nearest optional field or list element that contains it.
+    An unknown value removes the nearest optional field or list element that contains it.
     """
 
-    def __init__(self, names: Mapping[str, frozenset[str]] | None = None) -> None:
-        self._names = names
+    def __init__(self) -> None:
         self._fields: dict[type, dict[str, inspect.Field]] = {}
         self._omitted: set[str] = set()
 
@@ -43,7 +40,7 @@ class Reducer:
             self._reduce_array(value, self._select_member(value, kind))
         elif isinstance(value, str):
             member = self._select_member(value, kind)
-            if isinstance(member, inspect.EnumType) and value not in self._enum_values(member):
+            if isinstance(member, inspect.EnumType) and value not in member.cls:
                 raise self._unreadable(value)
 
     def _select_member(self, value: Any, kind: inspect.Type) -> inspect.Type:
@@ -56,7 +53,7 @@ class Reducer:
             return members[0]
         tag = value.get(structs[0].tag_field)
         for struct in structs:
-            if struct.tag == tag and (self._names is None or struct.cls.__name__ in self._names):
+            if struct.tag == tag:
                 return struct
         raise self._unreadable(str(tag))
 
@@ -69,7 +66,6 @@ class Reducer:
 
     def _reduce_struct(self, value: dict[str, Any], kind: inspect.StructType) -> None:
         fields = self._known_fields(kind)
-        is_strict = kind.forbid_unknown_fields or kind.cls.__name__ in (self._names or ())
         for name in list(value):
             if name in fields:
                 try:
@@ -78,7 +74,7 @@ class Reducer:
                     if fields[name].required:
                         raise
                     del value[name]
-            elif is_strict and name != kind.tag_field:
+            elif kind.forbid_unknown_fields and name != kind.tag_field:
                 self._omitted.add(name)
                 del value[name]
 
@@ -99,15 +95,8 @@ class Reducer:
 
     def _known_fields(self, kind: inspect.StructType) -> dict[str, inspect.Field]:
         if kind.cls not in self._fields:
-            fields = {field.encode_name: field for field in kind.fields}
-            reader_names = (self._names or {}).get(kind.cls.__name__, fields)
-            self._fields[kind.cls] = {name: field for name, field in fields.items() if name in reader_names}
+            self._fields[kind.cls] = {field.encode_name: field for field in kind.fields}
         return self._fields[kind.cls]
-
-    def _enum_values(self, kind: inspect.EnumType) -> Iterable[str]:
-        if self._names is not None and kind.cls.__name__ in self._names:
-            return self._names[kind.cls.__name__]
-        return [member.value for member in kind.cls]
 
     def _unreadable(self, name: str) -> Unreadable:
         self._omitted.add(name)

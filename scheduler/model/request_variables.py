@@ -1,7 +1,5 @@
 """Express a script's request as Slurm's variables. Nodes derive them when they start the script."""
 
-from collections.abc import Mapping
-
 from msgspec.structs import replace
 
 from scheduler.model.environment import Variables, base_of
@@ -69,5 +67,3 @@ def without_gpu_variables(env: Variables) -> Variables:
 def _shared_like(former: Variables, env: Variables) -> Variables:
     base = base_of(former)
     return env if base is None else base.share(env)
-
-

@@ -57,14 +57,6 @@ class Violation(NamedTuple):
     def is_shortfall(self) -> bool:
         return self.dimension.startswith("min-")
 
-    def __str__(self) -> str:
-        return f"{self.text} {limit_tag(self.quota, self.dimension)}"
-
-
-def limit_tag(quota: str, dimension: str) -> str:
-    """Return the suffix that identifies a limit in a message. The Slurm commands up to release 0.5 need it."""
-    return f"[{quota} {dimension}]"
-
 
 def job_limit_violations(
     settings: ClusterSettings, owner: str, spec: JobSpec, total: Resources | None = None

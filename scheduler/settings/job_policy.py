@@ -130,7 +130,7 @@ class JobPolicy:
         priority = max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority - queueing.nice))
         violations = self._denied(owner, spec)
         if violations:
-            raise LimitExceeded(f"Cannot accept the job: {violations[0]}", limit=violations[0].limit)
+            raise LimitExceeded(f"Cannot accept the job: {violations[0].text}.", limit=violations[0].limit)
         if priority == spec.priority:
             return spec
         return msgspec.structs.replace(spec, priority=priority)
@@ -156,7 +156,7 @@ class JobPolicy:
         """Raise LimitExceeded if the job's QOS denies the updated job. Unchanged violations are tolerated."""
         for violation in self._denied(owner, spec):
             if violation not in self._denied(owner, former):
-                raise LimitExceeded(f"Cannot update the job: {violation}", limit=violation.limit)
+                raise LimitExceeded(f"Cannot update the job: {violation.text}.", limit=violation.limit)
 
     def _denied(self, owner: str, spec: JobSpec) -> list[Violation]:
         """Return the limits that the job alone exceeds, if its QOS rejects such jobs."""
@@ -498,7 +498,7 @@ class JobPolicy:
     def limit_reasons(self, owner: str, spec: JobSpec, total: Resources | None) -> Iterator[PendingReason]:
         """Yield a reason for each per-job limit on time or size that prevents a job from starting."""
         for violation in job_limit_violations(self.settings, owner, spec, total):
-            yield PendingReason("limit", str(violation), limit=violation.limit)
+            yield PendingReason("limit", violation.text, limit=violation.limit)
 
     def pending_reasons(self, spec: JobSpec, now: float) -> Iterator[tuple[PendingReason, float]]:
         """Yield each reason why a job cannot start, with the time at which to check again."""

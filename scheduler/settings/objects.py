@@ -17,9 +17,9 @@ import msgspec
 from scheduler.core.effects import Effects
 from scheduler.core.records import Rows, read_table
 from scheduler.core.versioned_map import VersionedEntry, VersionedMap
-from scheduler.model.actions import ShareObjects, StoredObject
 from scheduler.migrations.rows import FORMAT
 from scheduler.migrations.specs import upgrade
+from scheduler.model.actions import ShareObjects, StoredObject
 from scheduler.settings.shared import Component, Shared
 
 

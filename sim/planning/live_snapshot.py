@@ -9,8 +9,8 @@ from pathlib import Path
 
 import msgspec
 
-from scheduler.model.job import JobKind, State
 from scheduler.migrations.specs import upgrade
+from scheduler.model.job import JobKind, State
 from scheduler.model.ranges import ranges_contain, size
 from scheduler.model.reduction import Reducer, Unreadable
 from scheduler.model.task import AllocationId, TaskRecord

@@ -10,6 +10,7 @@ from fofoca_cli.support.exit_codes import CommandError
 from node.features.backup import archive
 from node.volumes.quotas import QuotaEntry, VolumeQuota
 from node.volumes.registry import UserVolume
+from tests.node.features.backup.files import encrypt
 
 
 def test_cluster_backup_does_not_replace_its_passphrase_file(fofoca, tmp_path):
@@ -27,7 +28,7 @@ def test_summary_counts_quotas_and_lists_volumes(fofoca, tmp_path):
         files={"volume-rooms": msgspec.msgpack.encode(quotas), "volume-nodes": msgspec.msgpack.encode(volumes)},
     )  # fmt: skip
     (passphrase := tmp_path / "passphrase").write_text("correct horse")
-    (file := tmp_path / "backup").write_bytes(archive.encrypt(backup, archive.new_recipient("correct horse")))
+    (file := tmp_path / "backup").write_bytes(encrypt(backup, archive.new_recipient("correct horse")))
     result = fofoca("cluster", "restore", "--check", "--json", "--passphrase-file", str(passphrase), str(file))
     summary = json.loads(result.out)
     assert (summary["settings"], summary["volumes"]) == (1, ["ana/data"])

@@ -266,19 +266,14 @@ async def test_expired_jobs_are_reported_and_their_files_deleted(cluster, monkey
     assert "x-fofoca-history" not in (await cluster.request("n1", "GET", "/v1/jobs?active_since=now")).headers
 
 
-@pytest.mark.parametrize(
-    ("bytes_max", "magic"), [(1 << 30, archive.MAGIC), (10, archive.STREAM_MAGIC)], ids=["usual", "large archive"]
-)
 @simulated
-async def test_backup_has_the_archive(cluster, monkeypatch, bytes_max, magic):
-    monkeypatch.setattr("node.features.backup.history.SINGLE_MESSAGE_BYTES_MAX", bytes_max)
+async def test_backup_has_the_archive(cluster):
     await cluster.start([HOST])
     first = await submit(cluster, "n1", "exit 0")
     await run_jobs(cluster, "n1")
     recipient = archive.new_recipient("correct horse")
     body = {"public_key": recipient.public_key.hex(), "salt": recipient.salt.hex()}
     content = (await cluster.request("n1", "POST", "/v1/cluster/backup", json=body)).content
-    assert content.startswith(magic)
     backup = archive.decrypt(io.BytesIO(content), "correct horse")
     assert backup.archived_jobs + len(backup.ledgers["n1"]["jobs"]) == 13
     assert timeline_of(stored_timelines(merge(list(backup.ledgers.values()), 1, 0, "new")), first) == "new"

@@ -25,8 +25,8 @@ MAY_IMPORT = {
 ONLY_HERE_SIM = "node/driver/start_forecasts.py"
 # A subpackage may import only from those to its left. "." stands for its other modules.
 ORDER = {
-    "scheduler": """model < core < migrations | overcommit < placement < settings < queue | home | executor < sites < services
-        < schedules | rebalance | power < components | snapshot < queries < .""",
+    "scheduler": """model < core < migrations | overcommit < placement < settings < queue | home | executor < sites
+        < services < schedules | rebalance | power < components | snapshot < queries < .""",
     "cluster": "gossip < . < replication | store | problems",
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes

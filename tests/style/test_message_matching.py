@@ -12,8 +12,8 @@ PACKAGES = ("scheduler", "cluster", "sim", "node", "fofoca_cli", "fofoca")
 MESSAGE = re.compile(
     r"(\b(why\w*|reason|cause|detail|refusal|warning|message|summary|error)|str\((error|problem|failure))( or )?\W*$"
 )
-ADAPTER = "scheduler/model/released_reasons.py"
-"""This module reads the texts of earlier releases, which sent no codes."""
+ADAPTER = "scheduler/model/reason_tags.py"
+"""This module reads the few texts that have no code."""
 TEXT_METHODS = {"startswith", "endswith", "partition", "rpartition", "split", "rsplit", "find", "index"}
 PATTERN_METHODS = {"match", "fullmatch", "search", "findall", "finditer", "sub"}
 ALLOWED = {

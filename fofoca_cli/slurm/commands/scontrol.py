@@ -35,7 +35,6 @@ from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
 from node.base.terminal.streams import print_file
-from scheduler.model import released_reasons
 from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import SET_DOWN
 lazy from fofoca_cli.slurm.output.documents import document
@@ -383,7 +382,7 @@ def _update_job(agent: AgentClient, job: str, fields: Mapping[str, str]) -> int:
             body["constraints"] = job_changes.changed_constraints(fields, agent.get_job(listed[0]["id"]))
         updated = Site(agent.request).update_job(_selector(job), body)
     except ApiProblem as problem:
-        detail = released_reasons.without_limit_tag(job_changes.in_typed_terms(problem, fields))
+        detail = job_changes.in_typed_terms(problem, fields)
         sentence = job_changes.rejection_message(problem, listed[0]["state"])
     except InvalidValue as error:
         detail = str(error)

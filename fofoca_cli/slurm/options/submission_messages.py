@@ -19,7 +19,6 @@ from fofoca_cli.slurm.site_settings import DEFAULT_PARTITION
 from fofoca_cli.slurm.syntax import format_time
 from node.base.errors import ApiProblem, InvalidValue, NodeError
 from node.base.notation.host_lists import compress_hosts
-from scheduler.model import released_reasons
 from scheduler.model.formatting import format_size
 
 BEYOND_LIMIT = "warning: {}. The job will stay pending until you reduce the request or an operator raises the limit."
@@ -102,8 +101,7 @@ class SubmissionRejected(NodeError):
 def rejection_for(problem: ApiProblem, failed: str = BATCH_FAILED) -> SubmissionRejected:
     """Convert an API problem to a `SubmissionRejected` with Slurm's message."""
     if reason := refusal_reason(problem):
-        detail = released_reasons.without_limit_tag(str(problem))
-        return SubmissionRejected(VIOLATES_POLICY, failed, f"{reason}: {detail}")
+        return SubmissionRejected(VIOLATES_POLICY, failed, f"{reason}: {problem}")
     if problem.code == "limit-exceeded":
         return SubmissionRejected(VIOLATES_POLICY, failed, str(problem))
     if (problem.document.get("field"), problem.document.get("value")) == ("script.stdout", "/dev/null"):
@@ -198,11 +196,7 @@ def unschedulable_rejection(
     if unmet_dependencies:
         return SubmissionRejected(NEVER_MET, failed, "; ".join(unmet_dependencies))
     for text, code, subject in zip_longest(warnings, codes, subjects):
-        if subject:
-            is_licence = subject.startswith("licence/")
-        else:
-            is_licence = released_reasons.is_licence_shortage(text)
-        if code == "beyond-limit" and is_licence:
+        if code == "beyond-limit" and subject and subject.startswith("licence/"):
             return SubmissionRejected(MESSAGES_BY_FIELD["queueing.licences"], failed, text)
     shortages = [warning for warning, code in coded if code == "no-such-node"]
     if not shortages:

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from fofoca.documents import EventDocument
-from scheduler.model.released_reasons import is_set_down, operators_reason, without_down_tag
+from scheduler.model.reason_tags import is_set_down, operators_reason, without_down_tag
 
 DETECTION_S = 60.0
 """The two sides of a network partition report each other's failure within this time."""

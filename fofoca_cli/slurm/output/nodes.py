@@ -11,7 +11,7 @@ from fofoca_cli.slurm.output.job_columns import format_timestamp, memory
 from fofoca_cli.slurm.site_settings import DEFAULT_PARTITION
 from fofoca_cli.slurm.syntax import format_extras, format_time
 from node.base.notation.host_lists import compress_hosts
-from scheduler.model.released_reasons import is_set_down, without_down_tag
+from scheduler.model.reason_tags import is_set_down, without_down_tag
 lazy from node.api.schema.syntax import parse_constraints
 lazy from scheduler.placement.fit import first_unmet
 lazy from scheduler.placement.requirements import operator_labels

@@ -10,7 +10,6 @@ from typing import Any
 
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.plain_text import printable
-from scheduler.model import released_reasons
 from scheduler.model.formatting import abbreviate_list, format_duration, format_elapsed, format_size
 from scheduler.model.spec.notify import Occasion
 
@@ -24,10 +23,7 @@ def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{prefix}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
-    was_preempted = any(
-        "preempted_unix_s" in task or released_reasons.is_preemption(task.get("reason", ""))
-        for task in job.get("listed", ())
-    )
+    was_preempted = any("preempted_unix_s" in task for task in job.get("listed", ()))
     state = STATES.get(job["state"], job["state"].upper())
     if job["state"] == "lost" and was_preempted:
         state = "PREEMPTED"

@@ -27,8 +27,6 @@ from node.peers.gossip import GossipService
 from node.volumes.backups import Backups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import WarningText, as_delay
-from scheduler.model.reduction import Reducer
-from scheduler.model.released_names import RELEASED_NAMES
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
@@ -314,7 +312,7 @@ async def _at_node_unless_dormant(context: RequestContext, handle_locally: Local
     "GET /v1/nodes/{name}/snapshot",
     Parameter("after", "integer", "the last job ID of the previous page", JOB_ID_MAX),
     Parameter.up_to("count", "maximum number of jobs", JOBS_PER_PAGE_MAX),
-    Parameter("all_fields", YES, "include the job options and settings that release 0.6 lacks"),
+    Parameter("all_fields", YES, "has no effect"),
     at=_at_node_unless_dormant,
     responses=(ResponseType(NodeSnapshot),),
     operators="take a snapshot of a node",
@@ -331,13 +329,4 @@ async def snapshot(context: RequestContext) -> Response:
     power = context.services.hosts.records.power.off.get(name)
     if power is not None and power.report is not None and not context.integer("after"):
         page = msgspec.structs.replace(page, report=power.report)  # A sleeping host's capacity counts.
-    content = msgspec.json.encode(page)
-    if not context.flag("all_fields"):
-        content = await trio.to_thread.run_sync(_reduce_snapshot, content)
-    return Response(content, media_type="application/json")
-
-
-def _reduce_snapshot(content: bytes) -> bytes:
-    page = msgspec.json.decode(content)
-    Reducer(RELEASED_NAMES).reduce(page, NodeSnapshot)
-    return msgspec.json.encode(page)
+    return Response(msgspec.json.encode(page), media_type="application/json")

@@ -13,7 +13,7 @@ import msgspec
 from node.api.framework.request import RequestContext
 from scheduler.model.condition import NODE_PRESSURE, SUSPENDED
 from scheduler.model.errors import UnknownJob
-from scheduler.model.released_reasons import hide_jobs
+from scheduler.model.reason_tags import hide_jobs
 
 _TEXT_FIELDS = ("reason", "why", "summary", "text")
 _NESTED_FIELDS = ("tasks", "listed", "previous", "last_failure", "reasons")

@@ -13,14 +13,14 @@ import msgspec
 import msgspec.inspect
 from msgspec.structs import replace
 
-from scheduler.migrations.specs import marked_as_current
-from scheduler.model.request_variables import without_derived_variables
 from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
 from node.images.errors import ImageError
 from node.images.reference import check_reference
+from scheduler.migrations.specs import marked_as_current
 from scheduler.model.formatting import format_size
 from scheduler.model.job import ArrayRange, JobParts, JobSpec
+from scheduler.model.request_variables import without_derived_variables
 from scheduler.model.resources import Resources
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.gang import ONE_GPU, Gang, GangAmount

@@ -19,11 +19,11 @@ from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT
 from node.images.config import EMPTY, ImageConfig
 from node.images.errors import ImageError
 from node.images.stack import ContainerUser, ImageStack
+from scheduler.migrations.specs import upgrade
 from scheduler.model.allocated import has_all_memory, inferred_grant
 from scheduler.model.gang_members import ranks_by_node, runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.layout import RANK_STRIDE
-from scheduler.migrations.specs import upgrade
 from scheduler.model.resources import Resources
 from scheduler.model.spec.gang import LISTED_PEERS_MAX, Gang
 from scheduler.model.spec.limits import cpu_limit_milli_min

@@ -17,14 +17,12 @@ from node.host.devices.cdi import HostFile
 from node.host.mounts.idmap import IdMapping, range_mapping
 from node.host.mounts.volumes import VolumeRoot
 from node.network.interface import NetworkSpec
-from scheduler.model.spec.files import Scratch, Tmpfs
+from scheduler.model.spec.files import ROOT_MOUNT, Scratch, Tmpfs
 from scheduler.model.spec.networking import HOSTNAME_PATTERN, SYSCTL
 from scheduler.model.spec.part import VARIABLE, VARIABLE_EXPECTED
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT
 
 CAPABILITIES = tuple(sorted(CAPABILITIES_DEFAULT))
-ROOT_MOUNT = "/.root-volume"
-"""The target that marks the volume with the root file system's writable layer. Nothing is mounted at this path."""
 DEFAULT_PATH = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
 
 

@@ -1,17 +1,16 @@
 """The format of a cluster backup, and its encryption.
 
-A file consists of `MAGIC`, a salt, a one-time X25519 public key, and the compressed `ClusterBackup` encrypted with
-AES-256-GCM. The operator's X25519 key is derived from the passphrase and the salt with scrypt. The agent receives only
-the public half, so neither the passphrase nor the cluster key crosses the network in plaintext.
+A file starts with `STREAM_MAGIC`, a salt and a one-time X25519 public key. The operator's X25519 key is derived from
+the passphrase and the salt with scrypt. The agent receives only the public half, so neither the passphrase nor the
+cluster key crosses the network in plaintext.
 
-The segments of the job archive follow the compressed data in the same plaintext, with a length before each. Released
-clients ignore data at that position, so all of them can verify and save such a file.
+Messages follow, each encrypted with AES-256-GCM and preceded by its length: the compressed `ClusterBackup`, each
+segment of the job archive, and an empty message. The nonce counts the messages, so none can be dropped or reordered.
 
-Those clients decrypt the file in memory. A larger backup therefore has format 2, which release 0.6 introduced. It
-starts with `STREAM_MAGIC`, and has several messages with a length before each: the `ClusterBackup`, each segment, and
-an empty message. The nonce counts the messages, so none can be dropped or reordered.
+Releases up to 0.10 also wrote format 1, which starts with `MAGIC` and has a single message. In its plaintext, the
+segments follow the compressed data, with a length before each.
 
-A client attaches images and users' files by rewriting the agent's file in format 2. The attachments are further
+A client attaches images and users' files by rewriting the agent's file. The attachments are further
 messages after the empty one, where release 0.10 stops reading, and they end with another empty message.
 
 An automatic snapshot has no passphrase. Its X25519 key is derived from the cluster key, and its salt names that key.
@@ -118,7 +117,7 @@ class ClusterBackup(msgspec.Struct, frozen=True, kw_only=True):
     `archived_jobs`: the number of jobs in the segments that follow.
     `missing_archived_jobs`: the number of archived jobs that could not be read.
     `summary`: the agent's summary, or None before release 0.8.
-    `original_rows`: the home node, table, key and value of each row that is reduced in `ledgers` (see `summary.py`).
+    `original_rows`: the home node, table, key and value of each row that a release up to 0.10 reduced in `ledgers`.
     `original_files`: the real `files`, if any row is reduced. `decrypt` puts the original rows and files back.
     `dedicated_cores` and `login_profile`: settings of the host that made the backup, or None before release 0.11.
     `image_names`: the records of the imported images' names, or None before release 0.11.
@@ -182,29 +181,13 @@ def is_key_of(header: bytes, key: bytes) -> bool:
 
 
 class Writer:
-    """Encrypts a backup in format 1. Calls block. The constructor raises ValueError for an invalid key."""
+    """Encrypts a backup. Calls block. The constructor raises ValueError for an invalid key."""
 
     def __init__(self, recipient: Recipient) -> None:
-        self._header, key = _new_header_and_key(MAGIC, recipient)
-        self._encryptor = _single_message_cipher(key).encryptor()
-        self._encryptor.authenticate_additional_data(self._header)
-
-    def start(self, backup: ClusterBackup) -> bytes:
-        return self._header + self._encryptor.update(_compress(backup))
-
-    def add(self, segment: bytes) -> bytes:
-        return self._encryptor.update(_with_length(segment))
-
-    def finish(self) -> bytes:
-        return self._encryptor.finalize() + self._encryptor.tag
-
-
-class MessageWriter:
-    """Encrypts a backup in format 2, with the interface of `Writer`."""
-
-    def __init__(self, recipient: Recipient) -> None:
-        self._header, key = _new_header_and_key(STREAM_MAGIC, recipient)
-        self._cipher = AESGCM(key)
+        one_time_key = X25519PrivateKey.generate()
+        self._header = STREAM_MAGIC + recipient.salt + one_time_key.public_key().public_bytes_raw()
+        secret = one_time_key.exchange(X25519PublicKey.from_public_bytes(recipient.public_key))
+        self._cipher = AESGCM(_file_key(secret, self._header))
         self._numbers = itertools.count()
 
     def start(self, backup: ClusterBackup | Mapping[str, object]) -> bytes:
@@ -237,25 +220,12 @@ class MessageWriter:
         yield self.add(_END)
 
 
-def _new_header_and_key(magic: bytes, recipient: Recipient) -> tuple[bytes, bytes]:
-    one_time_key = X25519PrivateKey.generate()
-    header = magic + recipient.salt + one_time_key.public_key().public_bytes_raw()
-    secret = one_time_key.exchange(X25519PublicKey.from_public_bytes(recipient.public_key))
-    return header, _file_key(secret, header)
-
-
 def _compress(backup: ClusterBackup | Mapping[str, object]) -> bytes:
     return zlib.compress(msgspec.msgpack.encode(backup), level=3)
 
 
 def _with_length(data: bytes) -> bytes:
     return len(data).to_bytes(LENGTH_BYTES) + data
-
-
-def encrypt(backup: ClusterBackup, recipient: Recipient) -> bytes:
-    """Return the content of a backup file without segments. See `Writer`."""
-    writer = Writer(recipient)
-    return writer.start(backup) + writer.finish()
 
 
 def require_backup(content: bytes) -> None:

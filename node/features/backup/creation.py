@@ -4,7 +4,7 @@ from collections.abc import AsyncIterator, Callable, Collection
 from dataclasses import dataclass
 
 from node.features.backup import history
-from node.features.backup.archive import ClusterBackup, Recipient
+from node.features.backup.archive import ClusterBackup, Recipient, Writer
 from node.features.backup.collector import BackupCollector
 from node.history.segments import Segments
 
@@ -25,4 +25,4 @@ class BackupCreator:
 
     def stream(self, backup: ClusterBackup, recipient: Recipient) -> AsyncIterator[bytes]:
         """Return the pieces of the encrypted file. Raises ValueError for an invalid key."""
-        return history.stream(backup, self.segments, history.choose_writer(backup, recipient))
+        return history.stream(backup, self.segments, Writer(recipient))

@@ -7,13 +7,10 @@ from msgspec.structs import replace
 
 from cluster.history import Segment
 from node.base.errors import Conflict
-from node.features.backup.archive import ClusterBackup, MessageWriter, Recipient, Writer
+from node.features.backup.archive import ClusterBackup, Writer
 from node.history.catalogue import SEGMENTS
 from node.history.segments import Segments
 from node.store.maintenance import decodable
-
-SINGLE_MESSAGE_BYTES_MAX = 1 << 30
-"""The largest job archive in format 1. Released clients decrypt it in memory, and cannot decrypt 2 GiB at once."""
 
 
 async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool) -> ClusterBackup:
@@ -32,18 +29,7 @@ async def with_archive(backup: ClusterBackup, files: Segments, *, partial: bool)
     return replace(backup, objects=objects, archived_jobs=total_jobs - missing_jobs, missing_archived_jobs=missing_jobs)
 
 
-def choose_writer(backup: ClusterBackup, recipient: Recipient) -> Writer | MessageWriter:
-    """Return the writer of the format that most clients accept, because a request does not name its release.
-
-    Raises ValueError for an invalid key.
-    """
-    size_bytes = sum(segment.size_bytes for segment in _segments_of(backup))
-    if size_bytes <= SINGLE_MESSAGE_BYTES_MAX:
-        return Writer(recipient)
-    return MessageWriter(recipient)
-
-
-async def stream(backup: ClusterBackup, files: Segments, writer: Writer | MessageWriter) -> AsyncIterator[bytes]:
+async def stream(backup: ClusterBackup, files: Segments, writer: Writer) -> AsyncIterator[bytes]:
     yield await trio.to_thread.run_sync(writer.start, backup)
     for segment in _segments_of(backup):
         yield await trio.to_thread.run_sync(writer.add, await files.read(segment.digest))

@@ -85,7 +85,7 @@ class SnapshotsDocument(msgspec.Struct, frozen=True):
 @route("POST /v1/cluster/backup", responses=(ResponseType(MEDIA_TYPE),), admins="back up the cluster")
 async def back_up(context: RequestContext, body: BackupRequest, *, creator: BackupCreator) -> Response:
     """Return an encrypted backup of the cluster's job records and archive, settings, services, schedules and keys."""
-    backup = await trio.to_thread.run_sync(summary.for_clients, await creator.collect(partial=body.partial))
+    backup = await trio.to_thread.run_sync(summary.with_summary, await creator.collect(partial=body.partial))
     recipient = archive.Recipient(bytes.fromhex(body.salt), bytes.fromhex(body.public_key))
     try:
         return StreamingResponse(creator.stream(backup, recipient), media_type=MEDIA_TYPE)
@@ -158,4 +158,4 @@ async def backup(context: RequestContext, *, collector: BackupCollector | None) 
         raise Conflict(
             f"Cannot back up the ledger of {services.node}: it is stored in etcd. Use `fofoca cluster backup`."
         )
-    return StreamingResponse(await backups.make(for_clients=True), media_type="application/vnd.sqlite3")
+    return StreamingResponse(await backups.make(verify=True), media_type="application/vnd.sqlite3")

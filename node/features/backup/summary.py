@@ -1,7 +1,6 @@
-"""Prepare a cluster backup for its client, so that a client of any release can verify it and report its contents."""
+"""Summarize a cluster backup, so that a client can report its contents without decoding the rows."""
 
 
-import msgspec
 from msgspec.structs import replace
 
 from cluster.store.replica import Replica
@@ -9,27 +8,19 @@ from node.agent.earlier_formats import EARLIER_FILES
 from node.features.backup.archive import BackupSummary, ClusterBackup
 from node.features.backup.merge import count_records, parts_of
 from node.features.backup.missing import find_needs
-from node.ledger.reduced_rows import reductions
 from node.store.host_settings import HOST_SETTINGS
 from node.store.kinds import Kind
 from node.store.maintenance import decodable
 from node.store.stored_secrets import SECRETS
 from node.volumes.quotas import VOLUME_QUOTAS
 from node.volumes.registry import VOLUMES
-from scheduler.model.actions import Put
 
 COUNTED_TABLES = ("jobs", "services", "schedules", "sites", "settings")
-_RESTORE_GUARD = {"homes": msgspec.msgpack.encode("reduced")}
-"""An invalid list of home nodes, which stops releases up to 0.7 before they write a ledger of reduced rows.
-
-They decode this file only in a restore. An invalid row would also fail `fofoca cluster restore --check`.
-"""
 
 
-def for_clients(backup: ClusterBackup) -> ClusterBackup:
-    """Return a backup with a summary, and with reduced rows for the clients that predate it. This call blocks."""
-    backup = replace(backup, summary=summarize(backup))
-    return _reduce(backup)
+def with_summary(backup: ClusterBackup) -> ClusterBackup:
+    """This call blocks."""
+    return replace(backup, summary=summarize(backup))
 
 
 def summarize(backup: ClusterBackup) -> BackupSummary:
@@ -64,21 +55,3 @@ def _entries[V](backup: ClusterBackup, kind: Kind[V]) -> list[V]:
         if stored_kind is kind and name in backup.files:
             replica.merge(kind.read_list(backup.files[name]), backup.unix_s)
     return [entry for _, entry in decodable(kind, replica.records())]
-
-
-def _reduce(backup: ClusterBackup) -> ClusterBackup:
-    ledgers = {}
-    originals = []
-    for home, rows in backup.ledgers.items():
-        ledgers[home] = {table: dict(rows[table]) for table in rows}
-        for change in reductions(rows):
-            table = ledgers[home][change.table]
-            originals.append((home, change.table, change.key, table[change.key]))
-            if isinstance(change, Put):
-                table[change.key] = change.value
-            else:
-                del table[change.key]
-    if not originals:
-        return backup
-    files = backup.files | _RESTORE_GUARD
-    return replace(backup, ledgers=ledgers, files=files, original_rows=tuple(originals), original_files=backup.files)

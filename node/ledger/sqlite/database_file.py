@@ -25,7 +25,7 @@ from node.base import logs
 from node.host.durable_file import sync_directory
 from node.ledger.origin import LedgerOrigin
 from node.ledger.protocol import Content, LedgerCorrupt, LedgerError, LedgerFull, LedgerLocked
-from node.ledger.sqlite import backup_form
+from node.ledger.sqlite import earlier_formats
 from node.ledger.sqlite.lock import Watermark
 from node.ledger.sqlite.write_ahead_log import NO_SALTS, WalReader, is_intact
 from scheduler.core.records import HOST_LOCAL_TABLES
@@ -170,20 +170,6 @@ def mark_origin(connection: sqlite3.Connection, ledger_origin: LedgerOrigin) -> 
     write_batch(connection, [*deletions, ledger_origin.row()], next_number(connection), synced=True)
 
 
-def reduce_copy(path: Path, changes: Sequence[Change]) -> None:
-    """Convert a copy to the form of `backup_form.py`, in which earlier releases read the changed rows."""
-    counter = read_change_counter(path).to_bytes(4)
-    with closing(sqlite3.connect(path, isolation_level=None)) as connection:
-        backup_form.save_originals(connection, changes)
-        write_batch(connection, changes, next_number(connection), synced=False)
-        backup_form.lower_version(connection, _version(connection), SCHEMA_VERSION)
-    # `check_before_opening` recognizes a backup that was copied into place by its low change counter.
-    with path.open("r+b") as file:
-        for offset in (_COUNTER.start, _COUNTER_COPY.start):
-            file.seek(offset)
-            file.write(counter)
-
-
 def connect(path: Path, *, allow_newer: bool = False) -> sqlite3.Connection:
     """Open or create the file and verify its integrity. May raise LedgerCorrupt, sqlite3.Error or OSError.
 
@@ -210,7 +196,7 @@ def _prepare(connection: sqlite3.Connection, path: Path, allow_newer: bool) -> N
     connection.execute("PRAGMA journal_mode = WAL")
     connection.execute("PRAGMA synchronous = FULL")
     connection.execute(f"PRAGMA journal_size_limit = {WAL_BYTES_MAX}")
-    backup_form.restore_originals(connection)
+    earlier_formats.restore_originals(connection)
     if fresh:
         connection.executescript(
             f"BEGIN; {_CREATE}; PRAGMA application_id = {APPLICATION_ID};"
@@ -222,7 +208,7 @@ def check_content(connection: sqlite3.Connection, path: Path, *, allow_newer: bo
     """Raise LedgerCorrupt unless the file is a ledger of this version and passes SQLite's integrity check."""
     if connection.execute("PRAGMA application_id").fetchone()[0] != APPLICATION_ID:
         raise LedgerCorrupt(f"{path} is an SQLite file, but not a Fofoca ledger. Use a different data directory.")
-    version = backup_form.original_version(connection) or _version(connection)
+    version = earlier_formats.original_version(connection) or _version(connection)
     if version < SCHEMA_VERSION or (version > CURRENT and not allow_newer):
         raise LedgerCorrupt(
             f"{path} has ledger version {version}, but this agent supports versions up to {CURRENT}. "

@@ -22,7 +22,7 @@ _BY_TABLE = "SELECT rowid, name, key, value FROM record NOT INDEXED ORDER BY row
 _BY_INDEX = "SELECT rowid, name, key FROM record ORDER BY name"
 _BY_NUMBER = "SELECT rowid, name, key, value FROM record NOT INDEXED WHERE rowid = ?"
 _ORIGINALS = "SELECT * FROM original_record"
-"""Only a backup has this table. See `backup_form.py`."""
+"""Only a backup of an earlier release has this table. See `earlier_formats.py`."""
 
 
 class Salvaged(NamedTuple):

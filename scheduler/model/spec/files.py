@@ -25,7 +25,7 @@ PERSONAL_VOLUMES_ROOT = "own"
 """The name of the volume that contains the users' personal volumes, each as a directory."""
 BUILD_CACHE_VOLUME = "build-cache"
 ROOT_MOUNT = "/.root-volume"
-"""The target by which a container's runtime recognizes its root volume."""
+"""The target by which a runtime recognizes a container's root volume. Nothing is mounted at this path."""
 ROOT_TARGET = "/"
 """The target of the user volume that holds the writable layer of the root file system."""
 CHECKPOINT_INTERVAL_S_MAX = 7 * 86_400

@@ -14,7 +14,6 @@ from fofoca_cli.slurm.options.option_parser import OptionError
 from node.api.cluster.settings import document, setting
 from node.api.framework.problems import from_error
 from scheduler.model.errors import LimitExceeded
-from scheduler.model.released_reasons import limit_in
 from scheduler.model.settings import AnySetting
 from scheduler.settings.associations import check_references
 from scheduler.settings.store import ClusterSettings
@@ -147,12 +146,12 @@ def test_deleting_a_qos_reports_its_associations_as_modified(capsys: pytest.Capt
         ("account/lab cpu-minutes", "AssocGrpCPUMinutesLimit"),
         ("association/lab:ana user-jobs", "AssocMaxJobsLimit"),
         ("qos/long:ana gpu", "QOSMaxGRESPerUser"),
-        ("too long [qos/short job-time]", "QOSMaxWallDurationPerJobLimit"),
+        ("qos/short job-time", "QOSMaxWallDurationPerJobLimit"),
         ("user/ana", ""),
     ],
 )
 def test_limit_has_slurm_reason(limit: str, reason: str) -> None:
-    assert limit_reason(limit_in(limit)) == reason
+    assert limit_reason(tuple(limit.split())) == reason
 
 
 def test_sprio_orders_jobs_like_the_queue(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:

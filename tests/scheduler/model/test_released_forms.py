@@ -22,8 +22,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import JOBS, read_table
 from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.job import JobRecord, JobSpec
-from scheduler.model.label_form import downgrade_spec, in_label_form
-from scheduler.model.migrations import upgrade_spec
+from scheduler.migrations.specs import upgrade_spec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Policy, Safety, SettingEntry
@@ -133,46 +132,12 @@ def requested(body):
 
 
 @pytest.mark.parametrize("release", [3, 4])
-def test_stored_service_equals_its_redeployment_by_the_same_command_line(code, tmp_path, release):
+def test_stored_service_equals_its_redeployment(code, tmp_path, release):
     (file := tmp_path / "compose.yaml").write_text(SIMPLE)
     body = request_of(code[release], file)
     spec = upgrade_spec(msgspec.msgpack.decode(output_of(code[release], STORE, body), type=JobSpec), True)
-    assert spec == requested(body) == redeployed(file)
+    assert spec == redeployed(file)
     assert (spec.project, spec.deploy, spec.placement.labels) == ("shop", Deploy(("www",), may_complete=True), ())
-
-
-def test_service_with_every_encoding_converts_both_ways(code, tmp_path):
-    (file := tmp_path / "compose.yaml").write_text(FULL)
-    old_body = request_of(code[4], file)
-    stored = output_of(code[4], STORE, old_body)
-    spec = redeployed(file)
-    assert msgspec.to_builtins(requested(old_body)) == msgspec.to_builtins(spec)
-    assert upgrade_spec(msgspec.msgpack.decode(stored, type=JobSpec), True) == spec
-    # The size of a map's header depends on how many fields its struct has.
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(downgrade_spec(spec, True))) == msgspec.msgpack.decode(stored)
-    assert [secret.mode for secret in spec.files.secrets] == [0o440, 0o444]
-    assert (spec.files.external_volumes, spec.deploy.volumes, spec.deploy.is_global) == (("rows",), ("/cache",), True)
-    assert (spec.placement.labels, spec.constraints, dict(spec.env).keys()) == ((), (), {"A", "Z"})
-
-
-def test_finished_job_of_release_0_4_is_read_whole(code):
-    script = """
-import sys, msgspec
-from node.containers.volumes.implied import with_root_volume
-from scheduler.home.retention import strip_newer_fields
-from scheduler.model.job import JobRecord
-from scheduler.model.volume_jobs import pinned_node
-record = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=JobRecord)
-assert (record.spec.files.root_volume, pinned_node(record.spec)) == ("box", "n2")
-assert with_root_volume(record.spec) == record.spec
-sys.stdout.buffer.write(msgspec.msgpack.encode(msgspec.structs.replace(record, spec=strip_newer_fields(record.spec))))
-"""
-    files = Files(volumes=(Volume("own", "/", "box"),), shm_bytes=1 << 20)
-    spec = replace(JOB, files=files, life=Life(init=True), constraints=(volume_pin("n2", ["box"]),), project="shop")
-    record = JobRecord(1001, "ana", spec, 0.0)
-    row = output_of(code[4], script, Effects(0.0).row(in_label_form(record)))
-    assert b"stripped" in row
-    assert read_table({JOBS: {"1001": row}}, JOBS, JobRecord) == {"1001": record}
 
 
 def test_options_that_the_previous_release_lacks_are_gated(code):

@@ -16,12 +16,12 @@ from node.base import logs
 from node.base.errors import DiskFull, InvalidConfig, NodeError
 from node.config.sections import FilesSection as FilesSettings
 from node.config.sections import SecuritySection as SecuritySettings
-from node.containers.runtime.spec import ROOT_MOUNT, Feature, FileMounts, Privileges, VolumeMount
+from node.containers.runtime.spec import Feature, FileMounts, Privileges, VolumeMount
 from node.host.mounts.idmap import MountError, idmap_error
 from node.host.mounts.staged_mounts import scratch_unavailable_reason
 from node.host.mounts.volumes import SHARED_HOMES, VolumeRoot, read_roots
 from scheduler.model.formatting import format_size
-from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_TARGET, UNAVAILABLE_LABEL
+from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, ROOT_MOUNT, ROOT_TARGET, UNAVAILABLE_LABEL
 from scheduler.model.spec.security import CAPABILITIES_DEFAULT, capabilities
 from scheduler.model.spec.transfers import TRANSFERS
 from scheduler.model.task import Allocation

@@ -29,6 +29,7 @@ from cluster.volume_backups import (
 from node.base import logs
 from node.base.errors import Conflict, NodeError, NotFound
 from node.base.processes import proxy_variables
+from node.features.backup.volumes.earlier_formats import upgrade_status
 from node.features.backup.volumes.repositories import CONFIG, RemoteRepository, RepositoryHost
 from node.features.backup.volumes.restic import Restic
 from node.features.backup.volumes.share import DiskShare
@@ -41,7 +42,7 @@ from node.volumes.registry import VOLUMES_PER_OWNER_MAX, VolumeRegistry
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 
 POLICIES = Kind("backup-policies", BackupPolicy)
-STATUSES = Kind("backup-statuses", BackupStatus)
+STATUSES = Kind("backup-statuses", BackupStatus, upgrade=upgrade_status)
 LAYOUTS = Kind("backup-layouts", Layout)
 STORAGE = Kind("backup-storage", str)
 """The object `default` is the S3 address for new repositories."""

@@ -45,7 +45,6 @@ from node.volumes.registry import UserVolume
 from node.volumes.transfer import Transfer
 from node.volumes.transfers import VolumeTransfers
 from node.volumes.user_volumes import UserVolumes, VolumeLocked
-from scheduler.model import released_reasons
 from scheduler.model.job_warning import as_advice, as_cost
 from scheduler.model.reasons import MOVE_FAILED_CODE
 
@@ -272,7 +271,7 @@ class VolumeBackups(Backups):
             if self._needs_copying(key) or catalogue.should_move(key):
                 self._distribute_after_s[key] = trio.current_time() + RETRY_S
         status = catalogue.status(key)
-        if (status.error_code or released_reasons.backup_error_code(status.error)) == MOVE_FAILED_CODE:
+        if status.error_code == MOVE_FAILED_CODE:
             catalogue.record(key, error="", error_code="")
 
     def _note_damage(self, key: str, failure: Exception) -> None:

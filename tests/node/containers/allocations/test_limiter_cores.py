@@ -11,9 +11,10 @@ import trio
 from node.containers.allocations.resources.limit_policy import LimitPolicy, NotOffered
 from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.errors import UpdateError
-from node.containers.runtime.spec import ROOT_MOUNT, ContainerSpec, FileMounts, VolumeMount
+from node.containers.runtime.spec import ContainerSpec, FileMounts, VolumeMount
 from node.host.devices.cores import CorePool
 from node.host.mounts.volumes import VolumeRoot
+from scheduler.model.spec.files import ROOT_MOUNT
 from scheduler.model.spec.limits import Limits
 from tests.node.containers.runtime.fake_runtime import FakeHost, FakeRuntime
 

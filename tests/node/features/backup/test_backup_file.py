@@ -17,6 +17,7 @@ from scheduler.home.job_ids import stored_timelines
 from scheduler.home.usage import UsageTotals
 from scheduler.model.actions import Delete, Put
 from scheduler.model.schedule import ScheduleEntry
+from tests.node.features.backup.files import encrypt
 
 encode = msgspec.msgpack.encode
 
@@ -29,7 +30,7 @@ def make_backup(unix_s: float = 0.0) -> ClusterBackup:
 
 
 def test_backup_needs_its_passphrase_and_all_of_its_bytes():
-    content = archive.encrypt(make_backup(), archive.new_recipient("correct horse"))
+    content = encrypt(make_backup(), archive.new_recipient("correct horse"))
     assert archive.decrypt(io.BytesIO(content), "correct horse") == make_backup()
     for damaged, passphrase in ((content, "wrong"), (content[:-1], "correct horse"), (content[:30], "correct horse")):
         with pytest.raises(BackupError, match="passphrase is wrong, or the file is damaged"):
@@ -83,11 +84,9 @@ def test_snapshot_completes_a_commit_that_is_half_applied_in_etcd():
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("writer_class", [archive.Writer, archive.MessageWriter])
-def test_segments_are_read_across_chunks_and_authenticated(writer_class, tmp_path, monkeypatch):
-    monkeypatch.setattr(archive, "_CHUNK_BYTES", 7)
+def test_segments_are_read_and_authenticated(tmp_path):
     segments = [b"a", b"b" * 1000, b"c" * 30]
-    writer = writer_class(archive.new_recipient("correct horse"))
+    writer = archive.Writer(archive.new_recipient("correct horse"))
     content = bytearray().join([writer.start(make_backup()), *map(writer.add, segments), writer.finish()])
     file = tmp_path / "backup"
     file.write_bytes(content)

@@ -1,4 +1,4 @@
-"""Backups stay complete when they are reduced for earlier clients, and this client verifies those of later agents."""
+"""This release restores the backups of earlier releases, and verifies those of later agents."""
 
 import io
 import json
@@ -8,6 +8,7 @@ from contextlib import closing
 import msgspec
 import pytest
 from click.testing import CliRunner
+from tests.scheduler.migrations.samples import stored
 
 from fofoca_cli.commands import cluster_backup
 from node.base.errors import Conflict, InvalidValue
@@ -19,8 +20,9 @@ from node.ledger.sqlite import database_file
 from node.ledger.sqlite.ledger import SqliteLedger
 from node.ledger.sqlite.salvage import salvage
 from scheduler.core.records import SETTINGS
-from scheduler.model.actions import Delete, Put
+from scheduler.model.actions import Put
 from scheduler.model.cluster_version import CURRENT
+from tests.node.features.backup.files import encrypt
 
 KEY = "partition/day"
 RELEASED_ROW = msgspec.msgpack.encode([KEY, 1, 1, {"type": "partition"}])
@@ -37,15 +39,15 @@ async def download(directory, row, version):
     try:
         await ledger.require_version(version)
         await ledger.commit([Put(SETTINGS, KEY, row)])
-        chunks = await LedgerBackups(ledger.copy, directory / "copy", "n1", "main").make(for_clients=True)
+        chunks = await LedgerBackups(ledger.copy, directory / "copy", "n1", "main").make(verify=True)
         (directory / "backup").write_bytes(b"".join([chunk async for chunk in chunks]))
     finally:
         await ledger.close()
     return directory / "backup"
 
 
-async def test_node_backup_is_complete_however_it_is_opened(tmp_path):
-    file = await download(tmp_path, CURRENT_ROW, CURRENT)
+async def test_reduced_node_backup_is_complete_however_it_is_opened(tmp_path):
+    (file := tmp_path / "backup").write_bytes(stored("0.10 node backup"))
     with closing(database_file.connect_to_copy(file)) as connection:
         assert database_file.read_all(connection, file)[SETTINGS] == {KEY: RELEASED_ROW}
     assert read_backup(file).rows[SETTINGS] == {KEY: CURRENT_ROW}
@@ -58,7 +60,7 @@ async def test_node_backup_is_complete_however_it_is_opened(tmp_path):
     finally:
         await ledger.close()
     with closing(database_file.connect_to_copy(tmp_path / "ledger.db")) as connection:
-        assert connection.execute("PRAGMA user_version").fetchone() == (CURRENT,)
+        assert connection.execute("PRAGMA user_version").fetchone() == (10,)
 
 
 async def test_agent_refuses_to_send_an_invalid_row(tmp_path):
@@ -71,7 +73,6 @@ def test_node_backup_of_a_later_release_is_verified_but_not_restored(tmp_path):
     with closing(database_file.connect(file)) as connection:
         database_file.write_batch(connection, [Put(SETTINGS, KEY, LATER_ROW)], 1, synced=False)
         database_file.require_version(connection, CURRENT + 1)
-    database_file.reduce_copy(file, [Delete(SETTINGS, KEY)])
     assert read_download(file).rows[SETTINGS] == {KEY: LATER_ROW}
     with pytest.raises(InvalidValue, match=f"ledger version {CURRENT + 1}"):
         read_backup(file)
@@ -81,13 +82,16 @@ def test_node_backup_of_a_later_release_is_verified_but_not_restored(tmp_path):
         read_download(file)
 
 
-def test_cluster_backup_is_complete_after_decryption():
-    sent = summary.for_clients(BACKUP)
-    assert sent.ledgers["n1"][SETTINGS] == {KEY: RELEASED_ROW}
-    content = archive.encrypt(sent, archive.new_recipient("correct horse"))
-    assert archive.decrypt(io.BytesIO(content), "correct horse") == msgspec.structs.replace(
-        BACKUP, summary=sent.summary
-    )
+def test_reduced_cluster_backup_of_format_1_is_complete(tmp_path, monkeypatch):
+    monkeypatch.setattr(archive, "_CHUNK_BYTES", 7)
+    content = stored("0.10 cluster backup")
+    backup = archive.decrypt(io.BytesIO(content), "correct horse")
+    assert content.startswith(archive.MAGIC)
+    assert (backup.ledgers, backup.files) == (BACKUP.ledgers, {})
+    (file := tmp_path / "backup").write_bytes(content)
+    assert list(archive.read_segments(file, "correct horse")) == [b"a", b"b" * 100]
+    with pytest.raises(archive.BackupError, match="damaged"):
+        archive.decrypt(io.BytesIO(content[:-1]), "correct horse")
 
 
 def test_cluster_backup_of_a_later_release_is_summarized_but_not_restored(tmp_path):
@@ -95,7 +99,7 @@ def test_cluster_backup_of_a_later_release_is_summarized_but_not_restored(tmp_pa
         BACKUP, summary=summary.summarize(BACKUP), ledgers={"n1": {SETTINGS: {KEY: LATER_ROW}}}
     )
     (tmp_path / "passphrase").write_text("correct horse")
-    (tmp_path / "backup").write_bytes(archive.encrypt(later, archive.new_recipient("correct horse")))
+    (tmp_path / "backup").write_bytes(encrypt(later, archive.new_recipient("correct horse")))
     words = [f"{tmp_path}/backup", "--check", "--json", f"--passphrase-file={tmp_path}/passphrase"]
     result = CliRunner().invoke(cluster_backup.restore, words, catch_exceptions=False)
     assert json.loads(result.stdout)["settings"] == 1

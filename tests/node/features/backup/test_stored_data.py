@@ -19,6 +19,7 @@ from node.images.names import IMAGE_NAMES, NamedImage
 from node.images.store import ImageStore
 from node.store.cache import Cache
 from node.store.maintenance import decodable
+from tests.node.features.backup.files import encrypt
 from tests.node.features.backup.test_backup_file import make_backup
 
 PASSPHRASE = "correct horse"
@@ -44,10 +45,10 @@ def image(tmp_path):
     snapshots = SnapshotDirectory(tmp_path / "old/snapshots")
     for key in (archive.snapshot_key(b"former"), archive.snapshot_key(b"current")):
         snapshots.add_key(key.hex())
-    (snapshots.root / "s.backup").write_bytes(archive.encrypt(backup, archive.snapshot_recipient(key)))
+    (snapshots.root / "s.backup").write_bytes(encrypt(backup, archive.snapshot_recipient(key)))
     recipient = archive.new_recipient(PASSPHRASE)
-    writer = archive.MessageWriter(recipient)
-    state = io.BytesIO(archive.encrypt(backup, recipient))
+    writer = archive.Writer(recipient)
+    state = io.BytesIO(encrypt(backup, recipient))
     pieces = [*writer.rewrite(state, PASSPHRASE, {}), *writer.attach(Archive.of_image(entry.digest), chunks)]
     (tmp_path / "truncated").write_bytes(b"".join(pieces))
     (tmp_path / "backup").write_bytes(b"".join([*pieces, writer.finish()]))
@@ -93,7 +94,7 @@ def test_snapshot_without_some_jobs_or_files_needs_partial(tmp_path, lacks):
     backup = msgspec.structs.replace(make_backup(), keys="", summary=summary, missing=("n2",) * ("n2" in lacks))
     key = archive.snapshot_key(b"key")
     SnapshotDirectory(tmp_path / "snapshots").add_key(key.hex())
-    (file := tmp_path / "snapshots/s.backup").write_bytes(archive.encrypt(backup, archive.snapshot_recipient(key)))
+    (file := tmp_path / "snapshots/s.backup").write_bytes(encrypt(backup, archive.snapshot_recipient(key)))
     (config := tmp_path / "agent.toml").write_text(f'[node]\ndata_dir = "{tmp_path}/new"\n')
     arguments = [str(file), "--keep-config", "--config", str(config)]
     with pytest.raises(CommandError, match=f"{lacks}.*--partial"):
