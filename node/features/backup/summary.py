@@ -1,6 +1,5 @@
 """Summarize a cluster backup, so that a client can report its contents without decoding the rows."""
 
-
 from msgspec.structs import replace
 
 from cluster.store.replica import Replica

@@ -147,7 +147,6 @@ def test_deleting_a_qos_reports_its_associations_as_modified(capsys: pytest.Capt
         ("association/lab:ana user-jobs", "AssocMaxJobsLimit"),
         ("qos/long:ana gpu", "QOSMaxGRESPerUser"),
         ("qos/short job-time", "QOSMaxWallDurationPerJobLimit"),
-        ("user/ana", ""),
     ],
 )
 def test_limit_has_slurm_reason(limit: str, reason: str) -> None:

@@ -18,19 +18,18 @@ from msgspec.structs import replace
 from node.api.schema.job_schema import job_spec
 from node.api.workloads.service_routes import ServiceBody
 from node.images import config as image_config
-from scheduler.core.effects import Effects
-from scheduler.core.records import JOBS, read_table
-from scheduler.model.cluster_version import PREVIOUS
-from scheduler.model.job import JobRecord, JobSpec
+from scheduler.core.records import SERVICES, read_table
+from scheduler.migrations.rows import converted
 from scheduler.migrations.specs import upgrade_spec
+from scheduler.model.cluster_version import PREVIOUS
+from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
+from scheduler.model.service import ServiceEntry
 from scheduler.model.settings import Policy, Safety, SettingEntry
 from scheduler.model.spec.deploy import Deploy
-from scheduler.model.spec.files import Files, Volume
 from scheduler.model.spec.health import Health
-from scheduler.model.spec.life import Life
-from scheduler.model.volume_jobs import volume_pin
+from tests.scheduler.migrations.samples import old_ledger
 from tests.upgrade import released
 
 pytestmark = pytest.mark.slow
@@ -55,7 +54,7 @@ services:
     deploy: {mode: global}
     secrets: [{source: key, gid: "33", mode: 0440}, {source: public, mode: 0444}]
 volumes: {rows: {external: true}}
-secrets: {key: {environment: HOME}, public: {environment: HOME}}
+secrets: {key: {environment: PYTHONSAFEPATH}, public: {environment: PYTHONSAFEPATH}}
 """
 STORE = """
 import sys, msgspec
@@ -138,6 +137,12 @@ def test_stored_service_equals_its_redeployment(code, tmp_path, release):
     spec = upgrade_spec(msgspec.msgpack.decode(output_of(code[release], STORE, body), type=JobSpec), True)
     assert spec == redeployed(file)
     assert (spec.project, spec.deploy, spec.placement.labels) == ("shop", Deploy(("www",), may_complete=True), ())
+
+
+def test_stored_service_with_every_old_form_equals_its_redeployment(tmp_path):
+    (file := tmp_path / "compose.yaml").write_text(FULL)
+    entry = read_table(converted(old_ledger()), SERVICES, ServiceEntry)["ana/web"]
+    assert entry.value.versions[0].spec == replace(redeployed(file), kind=JobKind.SERVICE)
 
 
 def test_options_that_the_previous_release_lacks_are_gated(code):

@@ -40,7 +40,7 @@ def test_membership_and_qos_are_checked_at_submission() -> None:
     cluster = RuleCluster({"qos/short": short, **LAB, "association/lab:user": Association(qos=("short",))})
     applied = check(cluster, replace(TASK, time_limit_s=None))
     assert (applied.queueing.account, applied.queueing.qos, applied.time_limit_s) == ("lab", "short", 60)
-    with pytest.raises(OperationNotAllowed, match=r"per job \[qos/short job-time\]"):
+    with pytest.raises(OperationNotAllowed, match="qos short is 1m per job"):
         check(cluster, TASK)
     with pytest.raises(InvalidSpec, match="allowed for you: short"):
         check(cluster, queued(TASK, qos="normal"))

@@ -8,7 +8,6 @@ from contextlib import closing
 import msgspec
 import pytest
 from click.testing import CliRunner
-from tests.scheduler.migrations.samples import stored
 
 from fofoca_cli.commands import cluster_backup
 from node.base.errors import Conflict, InvalidValue
@@ -23,6 +22,7 @@ from scheduler.core.records import SETTINGS
 from scheduler.model.actions import Put
 from scheduler.model.cluster_version import CURRENT
 from tests.node.features.backup.files import encrypt
+from tests.scheduler.migrations.samples import stored
 
 KEY = "partition/day"
 RELEASED_ROW = msgspec.msgpack.encode([KEY, 1, 1, {"type": "partition"}])
