@@ -136,13 +136,13 @@ file.rm cancel hold release requeue pause unpause schedule.pause schedule.resume
 service.rm site.rm site.sleep site.wake image.rm cordon uncordon drain reserve
 settings.set settings.load settings.remove registry.allow registry.login registry.rm
     secret.create secret.rm token.create token.revoke cluster.uninvite
-keys.create keys.add keys.use keys.remove agent app.check app.load app.dump
+key.create key.add key.use key.remove agent app.check app.load app.dump
 node.restore node.repair node.shutdown slurm.install
 slurm.import node.sleep node.wake node.reboot
 ingress.create ingress.rm ingress.certificate.create ingress.certificate.rm ingress.certificate.show
 volume.restore volume.backup.rm volume.backup.storage
 volume.backup.verify cluster.certificate
-cluster.remove site.restart volume.rm volume.export volume.import volume.move
+node.rm site.restart volume.rm volume.export volume.import volume.move
 container.create container.start container.stop container.attach container.move container.snapshot
 container.restore container.rm container.copy compose.build compose.rollback operation.cancel operation.logs
 console login logout

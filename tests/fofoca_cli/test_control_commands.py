@@ -20,18 +20,16 @@ def test_hold_continues_after_refusal_and_reports_it(fofoca: Callable[..., Any],
     assert [path for _, path, _ in agent.requests] == ["/v1/job-actions"]
 
 
-@pytest.mark.parametrize("command", ["hold", "cancel", "cordon", "service rm"])
+@pytest.mark.parametrize("command", ["cordon", "service rm"])
 def test_unknown_target_does_not_stop_remaining_targets(fofoca: Callable[..., Any], agent: Any, command: str) -> None:
     verb, path = {
-        "hold": ("POST", "/v1/jobs/{}/hold"),
-        "cancel": ("DELETE", "/v1/jobs/{}"),
         "cordon": ("POST", "/v1/nodes/{}/cordon"),
         "service rm": ("DELETE", "/v1/services/{}"),
     }[command]
-    names = ("1", "2", "3") if "jobs" in path else ("a", "b", "c")
+    names = ("a", "b", "c")
     for name in (names[0], names[2]):
         agent.prepare(verb, path.format(name), {"state": "running"})
-    agent.prepare("GET", "/v1/nodes", [])  # a node may still run a task of an unknown job
+    agent.prepare("GET", "/v1/nodes", [])
     result = fofoca(*command.split(), *names)
     assert (result.code, result.err.count("\n")) == (2, 1)
     assert path.format(names[1]) in result.err
@@ -47,8 +45,7 @@ def test_release_of_unheld_job_explains_why_it_is_pending(fofoca: Callable[..., 
     agent.prepare(
         "GET", "/v1/jobs/1/explain", {"summary": "1 task waiting: not to begin before noon", "pending_tasks": 1}
     )
-    for job in (1, 2, 3):
-        agent.prepare("POST", f"/v1/jobs/{job}/release", {"id": job, "state": "pending"})
+    agent.prepare("POST", "/v1/job-actions", [{"job": job, "state": "pending"} for job in "123"])
     result = fofoca("release", "1", "2", "3")
     expected = "fofoca: Job 1 is not held: 1 task waiting: not to begin before noon\n"
     assert (result.code, result.out, result.err) == (0, "", expected)

@@ -243,7 +243,7 @@ def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], age
 
 def test_cancelling_finished_job_is_reported(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("DELETE", "/v1/jobs/1", {"id": 1, "state": "cancelled"})
-    agent.prepare("DELETE", "/v1/jobs/2", {"id": 2, "state": "succeeded"})
+    agent.prepare("POST", "/v1/job-actions", [{"job": "1", "state": "cancelled"}, {"job": "2", "state": "succeeded"}])
     assert fofoca("cancel", "1").code == 0
     result = fofoca("cancel", "1", "2")
     assert (result.code, result.err) == (1, "fofoca: Job 2 has already finished (succeeded).\n")
