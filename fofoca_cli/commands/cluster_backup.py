@@ -65,6 +65,7 @@ _passphrase_option = click.option(
 @_file_argument
 @_passphrase_option
 @click.option("--partial", is_flag=True, help="Omit the data that cannot be read, instead of failing.")
+# The manual of release 0.10 has these options in a line for cron, where an error would stop the backups unnoticed.
 @click.option("--images", "--files", "directory", hidden=True, help="Has no effect.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options

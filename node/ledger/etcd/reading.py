@@ -4,7 +4,7 @@
 """
 
 from collections.abc import Container, Iterable, Sequence
-from os.path import commonprefix
+from itertools import takewhile
 
 import msgspec
 
@@ -104,7 +104,7 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
                 first_key, _ = page[0]
                 last_key, _ = page[-1]
                 key = last_key + b"\0"
-                page_prefix = commonprefix([first_key, last_key]) or b""  # noqa: RUF071
+                page_prefix = _common_prefix(first_key, last_key)
                 size_bytes = sum(len(value) for _, value in page)
                 if size_bytes < PAGE_BYTES // 2:
                     page_rows = min(PAGE_ROWS_MAX, page_rows * 2)
@@ -114,6 +114,10 @@ async def scan(etcd: EtcdClient, home: str, directory: str, last: str = "") -> l
         key = max(key, page_end)
         page_prefix = page_prefix[:-1]  # No key with this prefix is left, so widen the range.
     return pairs
+
+
+def _common_prefix(first: bytes, second: bytes) -> bytes:
+    return bytes(byte for byte, _ in takewhile(lambda pair: pair[0] == pair[1], zip(first, second, strict=False)))
 
 
 def _assemble_value(name: bytes, stored: bytes, parts: Sequence[bytes]) -> bytes:
