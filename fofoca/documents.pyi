@@ -13,10 +13,6 @@ class AccountDocument(TypedDict):
     name: str
     users: list[str]
     shares: int
-    tasks_max: int
-    cpu_milli_max: int
-    memory_bytes_max: int
-    jobs_max: int
     parent: str
     qos: list[str]
     default_qos: str
@@ -1142,9 +1138,6 @@ class PolicyDocument(TypedDict):
     batch_lost_grace_s: float
     schedule_lost_grace_s: float
     rebalance_moves_per_hour: int
-    strict_resize: bool
-    inherit_sandbox: bool
-    rerun_new_ids: bool
     reserve_usage: bool
     strict: bool | None
 
@@ -1852,10 +1845,6 @@ class UserDocument(TypedDict):
     name: str
     account: str
     shares: int
-    tasks_max: int
-    cpu_milli_max: int
-    memory_bytes_max: int
-    jobs_max: int
     resources_max: dict[str, float]
     running_jobs_max: int | None
     submitted_jobs_max: int | None

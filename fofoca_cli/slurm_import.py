@@ -5,6 +5,7 @@ from typing import Any
 
 from fofoca.documents import NodeDocument
 from fofoca_cli.slurm.associations import AccountTree
+from fofoca_cli.slurm.limit_words import with_fields
 from fofoca_cli.slurm.site_import.account_dump import Settings, attach_to_root, read_dump
 from fofoca_cli.slurm.site_import.hazard import Hazard, Loss
 from fofoca_cli.slurm.site_import.live_import import add_live_rules, close_references
@@ -161,7 +162,7 @@ def _merged(kind: str, fields: dict[str, Any], imported: dict[str, Any]) -> dict
     if kind == "preemption" and fields.get("by_qos"):  # It would disable preemption by partition.
         return fields | {"by_qos": False} | imported
     if kind != "partition" or not fields:
-        return fields | imported
+        return with_fields(fields, imported)
     if imported.keys() & DEFAULT_MEMORY_FIELDS:  # A partition can have only one kind of default.
         fields = {name: value for name, value in fields.items() if name not in DEFAULT_MEMORY_FIELDS}
     sizes = (name for name in ("job_resources_max", "job_resources_min") if name in imported)

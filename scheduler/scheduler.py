@@ -227,7 +227,7 @@ class Scheduler(Queries):
             events.SetSetting: self._parts.settings.on_set,
             events.VolumesMoved: home.volume_moves.on_moved,
             events.SuspensionsChanged: self._suspensions_changed,
-            events.ClusterVersionChanged: lambda _, event: self._parts.version.rise_to(event.version),
+            events.ClusterVersionChanged: self._on_version_changed,
             **MemberEvents(self.node, self._parts, self._stored_usage).handlers(),
             events.RemovedHomeStatuses: home.on_removed_home_statuses,
             JobsArchived: home.on_jobs_archived,
@@ -279,6 +279,10 @@ class Scheduler(Queries):
             events.SiteTaskFrozen: lambda fx, event: sites.on_frozen(fx, event.key, event.job, event.worked, event.use),
             events.SiteTaskThawed: lambda fx, event: sites.on_thawed(fx, event.key, event.job),
         }
+
+    def _on_version_changed(self, fx: Effects, event: events.ClusterVersionChanged) -> None:
+        self._parts.version.rise_to(event.version)
+        self._parts.settings.convert_rows(fx)
 
     def _on_objects_stored(self, fx: Effects, event: events.ObjectsStored) -> None:
         try:

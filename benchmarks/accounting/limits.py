@@ -34,7 +34,9 @@ class Queue(Machines):
         self.start_all()
         self.kernel.run_until(10.0)
         if limited:
-            self.post(self.host, SetSetting("user/*", User(cpu_milli_max=REQUEST.cpu_milli), self.unix_s))
+            self.post(
+                self.host, SetSetting("user/*", User(resources_max={"cpu": REQUEST.cpu_milli / 1000}), self.unix_s)
+            )
 
     def on_task_started(self, host: Host, id_: AllocationId, spec: JobSpec) -> float:
         self.started += 1

@@ -44,7 +44,7 @@ class Agent:
         )
         self.config.write_text(
             f'[node]\nname = "n1"\ndata_dir = "{directory}/data"\n[gossip]\nport = {gossip}\n[api]\nport = {self.api}\n'
-            f'[runtime]\nkind = "process"\n[door]\nsites_per_user_max = 1000000\n'
+            f'[runtime]\nkind = "process"\n[gateway]\nsites_per_user_max = 1000000\n'
             f'catalogue = "{catalogue}"\n'
         )
 

@@ -53,7 +53,7 @@ CHANGES = {
     "overcommit": [("scheduler", "overcommit_cpu=1.25")],
     "no fair share": [("ranking/default", "share_s=0")],
     "account shares": [("account/a0", "shares=10")],
-    "user's cores": [("user/u0", "cpu_max=16")],
+    "user's cores": [("user/u0", "resources_max=cpu=16")],
     "running minutes": [("account/a0", "run_minutes_max=cpu=3850")],
     "partition priority": [("partition/short", "priority=48")],
     "time limit": [("partition/batch", "time_limit_max=150m")],

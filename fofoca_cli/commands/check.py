@@ -178,7 +178,7 @@ def build_host_view(settings: AgentConfig) -> HostView:
     ports = [("tcp", range(settings.api.port, settings.api.port + 1))]
     if ledger.kind != "etcd":
         ports.append(("tcp", range(ledger.member_port, ledger.member_port + 2)))
-    if ledger.stand_in:
+    if ledger.failover:
         ports += [("tcp", ledger.failover_port_range), ("udp", ledger.failover_port_range)]
     return HostView(
         data_directory=str(settings.data_dir),

@@ -72,8 +72,8 @@ def _print_paths(paths: list[Path], *, as_json: bool) -> None:
 @click.option(
     "--new-ids/--same-ids",
     default=None,
-    help="Give a script its own Slurm IDs, or those of its first job. The default is --same-ids with --failed, unless "
-    "the cluster's policy has rerun_new_ids, and otherwise --new-ids.",
+    help="Give a script its own Slurm IDs, or those of its first job. The default is --same-ids with --failed, and "
+    "otherwise --new-ids.",
 )
 @click.option("--memory", metavar="SIZE", help="Request this memory for each task, or for each node of a script.")
 @click.option("--time", "time_limit", metavar="TIME", help="Use this time limit, such as 90m or 2h.")

@@ -77,6 +77,13 @@ FIELDS = {
 On the command line the value has a unit, and in the API the name does.
 """
 NAMES = {field: name for name, field in FIELDS.items()}
+SHORTHANDS = {
+    "cpu_milli_max": "resources_max=cpu",
+    "memory_bytes_max": "resources_max=memory",
+    "tasks_max": "resources_max=tasks",
+    "jobs_max": "submitted_jobs_max",
+}
+"""The API fields that stand for another limit. The API reads their value 0 as no limit, unlike that of the limit."""
 SUSPICIOUS_CPU_MILLI = 100
 """A millicore value below this threshold was probably meant as a number of cores."""
 
@@ -91,8 +98,8 @@ def settings() -> None:
     \b
     fofoca settings set licence/matlab count=5
     fofoca settings set partition/gpu constraints=gpu time_limit_max=2h default=false
-    fofoca settings set account/physics users=ana,ben shares=3 cpu_max=64 memory_max=512G
-    fofoca settings set user/ana account=physics tasks_max=100
+    fofoca settings set account/physics users=ana,ben shares=3 resources_max=cpu=64,memory=512G
+    fofoca settings set user/ana account=physics resources_max=tasks=100 submitted_jobs_max=1000
     fofoca settings set account/physics resources_max=gpu=8 minutes_max=cpu=600000 qos=normal,short
     fofoca settings set qos/short job_time_max=1h user_running_jobs_max=4 priority=10
     fofoca settings set partition/urgent tier=10
@@ -141,7 +148,9 @@ def format_fields(setting: Mapping[str, object]) -> str:
 def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     """Set the given fields and leave the others unchanged. An empty value (FIELD=) resets a field to its default.
 
-    Write amounts in the usual notation: cpu_max=1.5, memory_max=64G, time_limit_max=2h.
+    Write amounts in the usual notation: resources_max=cpu=1.5,memory=64G, time_limit_max=2h. In resources_max, only
+    the listed resources change, and an empty amount (resources_max=gpu=) removes one limit. A limit of 0 allows
+    nothing.
     """
     key = _kind_and_name(name)
     values = parse_fields(name, fields)
@@ -248,7 +257,15 @@ def _fields_of(setting: Mapping[str, object]) -> dict[str, Any]:
 
 def parse_fields(name: str, fields: Iterable[str]) -> dict[str, Any]:
     """Parse the FIELD=VALUE arguments for the setting KIND/NAME."""
-    values = dict(_parse_field(field) for field in fields)
+    values: dict[str, Any] = {}
+    for text in fields:
+        field, value = _parse_field(text)
+        if field in SHORTHANDS and value == 0:
+            limit = SHORTHANDS[field]
+            raise CommandError(f"{text!r} is ambiguous. Use {limit}= for no limit, or {limit}=0 to allow nothing.")
+        if field == "resources_max" and value:
+            value = (values.get(field) or {}) | value
+        values[field] = value
     if name.startswith("gateway/"):  # Its fields have the names and the units of the configuration file.
         for field, value in values.items():
             if isinstance(value, str) and field.endswith(("_s", "_bytes_max")):
@@ -280,9 +297,11 @@ def _parse_field(text: str) -> tuple[str, Any]:
         return field, value
 
 
-def _parse_resource(field: str, text: str) -> tuple[str, float]:
+def _parse_resource(field: str, text: str) -> tuple[str, float | None]:
     """Parse RESOURCE=AMOUNT. A limit on memory has a unit, but a billing weight is always per GiB."""
-    name, _, amount = text.strip().partition("=")
+    name, equals, amount = text.strip().partition("=")
+    if field == "resources_max" and equals and not amount:
+        return name, None
     if name == "memory" and field != "billing" and amount != "0":
         return name, parse_size(amount, field)
     if name == "cpu" and field != "billing" and amount.endswith("m"):
@@ -304,7 +323,9 @@ def _parse_amount(name: str, field: str, value: str) -> float:
         return parse_cpu(value, name)
     if int(value) < SUSPICIOUS_CPU_MILLI:
         cores = f"{int(value) / 1000:g} cores"
-        print(f"fofoca: {name}={value} means {cores}. For {value} cores, use cpu_max={value}.", file=sys.stderr)
+        print(
+            f"fofoca: {name}={value} means {cores}. For {value} cores, use resources_max=cpu={value}.", file=sys.stderr
+        )
     return int(value)
 
 

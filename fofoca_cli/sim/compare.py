@@ -91,7 +91,7 @@ def compare(
     \b
     fofoca sim compare DUMP today.conf proposed.conf --report change.html
     fofoca sim compare DUMP nodes.toml,today.json proposed.json
-    fofoca sim compare DUMP live --set user/ana cpu_max=64
+    fofoca sim compare DUMP live --set user/ana resources_max=cpu=64
     fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
     """
     if after is None and not changes:

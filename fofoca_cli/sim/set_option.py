@@ -8,7 +8,7 @@ from fofoca_cli.sim.agents_policy import to_settings
 from fofoca_cli.sim.compare_builtin import without_builtin_scheduler
 from fofoca_cli.sim.description import Description
 from fofoca_cli.support.exit_codes import CommandError
-from node.api.schema.setting_fields import document
+from node.api.schema.setting_fields import document, patched
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.settings import KINDS, SettingEntry
 from scheduler.settings.associations import check_references
@@ -49,11 +49,10 @@ def _with_setting(description: Description, name: str, fields: dict[str, Any]) -
     if kind not in KINDS or not short_name:
         raise ValueError(f"Use {SCHEDULER} or KIND/NAME. The kinds are {', '.join(KINDS)}.")
     settings = dict(description.settings)
-    if name in settings:
-        fields = document(name, settings[name]) | fields
-    elif name != "power/default":  # Its name cannot be a typing mistake, and --sleep-after creates it too.
+    # The name power/default cannot be a typing mistake, and --sleep-after creates it too.
+    if name not in settings and name != "power/default":
         description.findings.assume(f"--set creates {name}, which did not exist")
-    entry = {field: value for field, value in fields.items() if value is not None}
+    entry = patched(kind, document(name, settings[name]) if name in settings else {}, fields)
     ((_, setting),) = to_settings([entry | {"kind": kind, "name": short_name}], "--set")
     current = ClusterSettings(len(settings))
     current.merge([SettingEntry(other, 1, 1, value) for other, value in settings.items()], 0.0)

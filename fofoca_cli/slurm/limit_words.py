@@ -18,8 +18,6 @@ PARENT_SHARES = "2147483647"
 _ALL = ("account", "association", "qos")
 _TREE = ("account", "association")
 _FLAGS = {"denyonlimit": ("DenyOnLimit", "deny_on_limit", True), "nodecay": ("NoDecay", "budget_decays", False)}
-_NATIVE_TOTALS = {"cpu": ("cpu_milli_max", 1000), "memory": ("memory_bytes_max", 1)}
-"""The fields of accounts and users that earlier releases also enforce, with their scale."""
 
 
 class Word(NamedTuple):
@@ -159,7 +157,7 @@ def set_word(kind: str, fields: Fields, name: str, operator: str, text: str) -> 
             fields[field] = "" if (field, text) == ("parent", "root") else text
         case _:
             tres = text if word.syntax == "tres" else f"{word.syntax}={text}"
-            _set_resources(kind, fields, field, name, tres)
+            _set_resources(fields, field, name, tres)
 
 
 def _reset_unix_s(name: str, text: str) -> int:
@@ -234,7 +232,7 @@ def limited_gres(kind: str, name: str, text: str) -> list[str]:
     return [resource_name(tres) for tres, _, value in entries if tres.lower().startswith("gres/") and value != "-1"]
 
 
-def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) -> None:
+def _set_resources(fields: Fields, field: str, word: str, text: str) -> None:
     """Change the listed resources of a limit. As in Slurm, the other resources keep their values."""
     amounts = dict(fields.get(field, {}))
     for assignment in text.split(","):
@@ -243,19 +241,17 @@ def _set_resources(kind: str, fields: Fields, field: str, word: str, text: str) 
         if name == "nodes" and "resources" not in field:
             raise InvalidValue(word, assignment, "Nodes have no budget.")
         amounts.pop(name, None)
-        if value == "-1":
-            amount = None
-        else:
-            amount = _memory(word, value) if name == "memory" else _count(word, value)
-        is_native = kind in ("account", "user") and field == "resources_max" and name in _NATIVE_TOTALS
-        if is_native:
-            native_field, scale = _NATIVE_TOTALS[name]
-            fields[native_field] = (amount or 0) * scale
-        if amount is not None and not (is_native and amount):
-            amounts[name] = amount
+        if value != "-1":
+            amounts[name] = _memory(word, value) if name == "memory" else _count(word, value)
     fields.pop(field, None)
     if amounts:
         fields[field] = amounts
+
+
+def with_fields(fields: Fields, imported: Mapping[str, Any]) -> Fields:
+    """Return a setting with imported fields. The limits on resources that the import does not name remain."""
+    totals = fields.get("resources_max", {}) | imported.get("resources_max", {})
+    return {**fields, **imported, **({"resources_max": totals} if totals else {})}
 
 
 def _memory(word: str, text: str) -> int:
@@ -284,9 +280,6 @@ def format_tres(amounts: Mapping[str, float], *, memory_unit: bool = True) -> st
 def format_word(word: Word, fields: Mapping[str, Any]) -> str:
     """Return a word's value as `sacctmgr show` prints it."""
     value = fields.get(word.field)
-    if word.field == "resources_max":
-        native = {name: fields[field] / scale for name, (field, scale) in _NATIVE_TOTALS.items() if fields.get(field)}
-        value = native | (value or {})
     if word.syntax == "flags":
         return _flags(fields)
     if word.field == "shares" and fields.get("shares_parent"):
@@ -303,7 +296,7 @@ def format_word(word: Word, fields: Mapping[str, Any]) -> str:
     if not isinstance(value, dict):
         return ",".join(value) if word.syntax == "qos" else str(value)
     if word.syntax == "tres":
-        return format_tres(value)
+        return format_tres({name: amount for name, amount in value.items() if name != "tasks"})  # It is no TRES.
     name = resource_name(word.syntax)
     if name not in value:
         return ""

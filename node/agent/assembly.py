@@ -362,10 +362,10 @@ class Assembly:
         return HostConfig(
             settings=HostSettings(store),
             own_volumes=config.files.volumes,
-            own_gateway=config.door,
+            own_gateway=config.gateway,
             labels=config.constraint_labels(),
             address=None if self._failover_host else config.node.address or config.gossip.host,
-            agent_ports=(*agent_ports(config), config.door.inside_port),
+            agent_ports=(*agent_ports(config), config.gateway.inside_port),
         )
 
     def _host_volumes(self, config: HostConfig, peers: Peers, emit: EventSink) -> tuple[HostVolumes, NewHomes]:
@@ -588,10 +588,10 @@ class Assembly:
             history_jobs=settings.history_jobs_max,
             has_archive=True,
             containers_max=self._config.runtime.address_capacity,
-            site_drain_s=self._config.door.drain_timeout_s,
-            sites_max=self._config.door.sites_max,
-            sites_per_owner_max=self._config.door.sites_per_user_max,
-            sites_up_per_owner_max=self._config.door.sites_up_per_user_max,
+            site_drain_s=self._config.gateway.drain_timeout_s,
+            sites_max=self._config.gateway.sites_max,
+            sites_per_owner_max=self._config.gateway.sites_per_user_max,
+            sites_up_per_owner_max=self._config.gateway.sites_up_per_user_max,
         )
 
     async def _home(self, driver: SchedulerDriver, base: BaseParts) -> HomeService:

@@ -69,14 +69,14 @@ class FailoverManager:
         self._gossip_address = gossip_address
         self._run_agent = run_agent
         self._location = location
-        self._planner = FailoverPlanner(config.node_name, config.ledger.failover_after_s)
+        self._planner = FailoverPlanner(config.node_name, config.ledger.failover_delay_s)
         self._unowned: set[str] = set()
         self._reserved_ports: set[int] = set()
         """The ports of this node's failover agents, which bind them only after they have loaded their ledger."""
 
     async def run(self) -> None:
         """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
-        if not self._config.ledger.stand_in:
+        if not self._config.ledger.failover:
             return
         async with aclosing(UnownedLedgers(self._config, self._location)) as ledgers, trio.open_nursery() as nursery:
             nursery.start_soon(self._search_ledgers, ledgers)
@@ -149,8 +149,8 @@ def failover_config(
         runtime=replace(config.runtime, kind="process"),
         network=NetworkSection(),
         limits=LimitsSection(),
-        door=GatewaySection(),
-        ledger=replace(config.ledger, stand_in=False),
+        gateway=GatewaySection(),
+        ledger=replace(config.ledger, failover=False),
     )
 
 

@@ -122,7 +122,7 @@ def settings_of(config: AgentConfig) -> NetworkSettings:
         classes=network.classes,
         names=network.names,
         routed=network.mode == "routed",
-        internal_port=config.door.inside_port,
+        internal_port=config.gateway.inside_port,
         blocked_ports=(*agent_ports(config), *_gateway_port(config)),
         services=_service_pool(config, [subnet for _, range_ in networks.values() for subnet in range_ if subnet]),
     )
@@ -159,9 +159,9 @@ def _gateway_port(config: AgentConfig) -> tuple[int, ...]:
 
     A container's connection would come from the node's address, so it could pose as a trusted reverse proxy.
     """
-    if config.door.listen is None:
+    if config.gateway.listen is None:
         return ()
-    _, port = split_address("gateway.listen", config.door.listen)
+    _, port = split_address("gateway.listen", config.gateway.listen)
     return (port,)
 
 

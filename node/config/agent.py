@@ -64,13 +64,13 @@ class AgentConfig:
     limits: LimitsSection = field(default_factory=LimitsSection)
     hooks: HooksSection = field(default_factory=HooksSection)
     power: PowerSection = field(default_factory=PowerSection)
-    door: GatewaySection = field(default_factory=GatewaySection)
+    gateway: GatewaySection = field(default_factory=GatewaySection)
     events: EventsSection = field(default_factory=EventsSection)
     log: LoggingSection = field(default_factory=LoggingSection)
 
     def __post_init__(self) -> None:
-        if self.door.listen is not None:
-            split_address("gateway.listen", self.door.listen)  # raises if it is malformed
+        if self.gateway.listen is not None:
+            split_address("gateway.listen", self.gateway.listen)  # raises if it is malformed
         if len(str(self.socket_path)) > 101:
             raise InvalidConfig(
                 "node.data_dir",

@@ -1,4 +1,4 @@
-"""The `[door]` configuration section: the gateway's address, trusted reverse proxies, limits and timeouts."""
+"""The `[gateway]` configuration section: the gateway's address, trusted reverse proxies, limits and timeouts."""
 
 import ipaddress
 from dataclasses import dataclass
@@ -10,7 +10,7 @@ from node.config.section import PATH, Section, setting
 @dataclass(frozen=True, kw_only=True)
 class GatewaySection(
     Section,
-    name="door",
+    name="gateway",
     about="The HTTP gateway, which starts or wakes a site's container when a request arrives and forwards the request "
     "to it. These settings override the [cluster's](settings.md#hosts) on one host.",
 ):

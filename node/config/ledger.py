@@ -105,12 +105,12 @@ class LedgerSection(
         low=16 << 20,
         high=1 << 40,
     )
-    stand_in: bool = setting(
+    failover: bool = setting(
         True,
         "Whether this node takes over the jobs of failed home nodes whose ledger is also in etcd.",
         trade_off="Each takeover uses about 6 MB of memory while it lasts.",
     )
-    stand_in_after_s: float | None = setting(
+    failover_after_s: float | None = setting(
         None,
         "How long a home node must have been failed before another node takes over its jobs.",
         unset="60 seconds with an external etcd (`etcd_urls`), 5 with the managed etcd",
@@ -156,9 +156,9 @@ class LedgerSection(
         return self.etcd_lease_s or (20.0 if self.kind == "etcd" else 8.0)
 
     @property
-    def failover_after_s(self) -> float:
+    def failover_delay_s(self) -> float:
         """How long a home node must have been failed before another node takes over its jobs."""
-        return self.stand_in_after_s or (60.0 if self.kind == "etcd" else 5.0)
+        return self.failover_after_s or (60.0 if self.kind == "etcd" else 5.0)
 
     def etcd_password(self) -> str:
         """Return the password, or "" if none is configured. Raises InvalidConfig if its file cannot be read."""

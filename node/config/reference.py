@@ -7,17 +7,17 @@ from typing import Any
 lazy import tomli_w
 
 from node.config.agent import AgentConfig, all_sections
-from node.config.section import TERMS, declaration_of, describe_bounds, describe_type, documented, fields_of
+from node.config.section import declaration_of, describe_bounds, describe_type, fields_of
 
 
 def to_tables(config: AgentConfig) -> dict[str, dict[str, Any]]:
-    """Return the settings that differ from their defaults, by the documented names of their sections and keys."""
+    """Return the settings that differ from their defaults, by section and key."""
     tables = {}
     for section in all_sections():
         values = dataclasses.asdict(getattr(config, section.section))
         defaults = dataclasses.asdict(section())
-        if changed := {documented(name): value for name, value in values.items() if value != defaults[name]}:
-            tables[documented(section.section)] = changed
+        if changed := {name: value for name, value in values.items() if value != defaults[name]}:
+            tables[section.section] = changed
     return tables
 
 
@@ -34,11 +34,9 @@ def document() -> str:
         "standalone node on loopback. The agent rejects unknown settings and invalid values at startup. Write sizes as",
         "bytes or as `64M` or `1.5G` (powers of 1024), durations as seconds or as `500ms`, `30s`, `5m` or `1h`, and",
         "CPU amounts as millicores or as a string such as `1.5` (cores) or `250m`.",
-        "",
-        f"Older names also work: {', '.join(f'`{old}` for `{new}`' for old, new in TERMS.items())}.",
     ]
     for section in all_sections():
-        lines += ["", f"## [{documented(section.section)}]", "", section.about, ""]
+        lines += ["", f"## [{section.section}]", "", section.about, ""]
         lines += ["| setting | type and range | default | description |", "|---|---|---|---|"]
         lines += [_table_row(entry, kind) for entry, kind in fields_of(section)]
     return "\n".join(lines) + "\n"
@@ -53,7 +51,7 @@ def _table_row(entry: Any, kind: Any) -> str:
         meaning = f"{declaration.meaning} *{declaration.trade_off}*"
     else:
         meaning = declaration.meaning
-    cells = (f"`{documented(entry.name)}`", kind_and_bound, default, meaning)
+    cells = (f"`{entry.name}`", kind_and_bound, default, meaning)
     escaped_cells = [cell.replace("|", r"\|") for cell in cells]
     return f"| {' | '.join(escaped_cells)} |"
 

@@ -21,11 +21,10 @@ lazy import difflib
 
 from node.base.errors import InvalidConfig, InvalidValue
 from node.base.notation.quantities import parse_cpu, parse_duration, parse_size
+from node.config.migrations import EARLIER_NAMES
 
 TEXT_LENGTH_MAX = 4_096
 LIST_LENGTH_MAX = 1_000
-TERMS = {"door": "gateway", "stand_in": "failover", "stand_in_after_s": "failover_after_s"}
-"""The documented names of sections and settings that were released under another. Files can use either name."""
 
 _QUANTITIES: dict[str, Callable[[str, str], float]] = {
     "_bytes": parse_size,
@@ -82,7 +81,7 @@ class Section:
 
     def __post_init__(self) -> None:
         for field, kind in fields_of(type(self)):
-            _check(documented(self.section, field.name), getattr(self, field.name), kind, declaration_of(field))
+            _check(f"{self.section}.{field.name}", getattr(self, field.name), kind, declaration_of(field))
 
     @classmethod
     def read(cls, table: object) -> Self:
@@ -91,11 +90,11 @@ class Section:
         Raises InvalidConfig for unknown keys, wrong types and values out of range.
         """
         if not isinstance(table, dict):
-            name = documented(cls.section)
+            name = cls.section
             raise InvalidConfig(name, table, f"The section must be a TOML table, written as [{name}].")
         kinds = {field.name: kind for field, kind in fields_of(cls)}
         given = known_entries(table, kinds, cls.section)
-        values = {key: _convert(documented(cls.section, key), value, kinds[key]) for key, value in given.items()}
+        values = {key: _convert(f"{cls.section}.{key}", value, kinds[key]) for key, value in given.items()}
         section = cls(**values)
         object.__setattr__(section, "_given", frozenset(given))
         return section
@@ -105,21 +104,15 @@ class Section:
         return name in self._given or getattr(self, name) != getattr(type(self), name)
 
 
-def documented(*path: str) -> str:
-    """Return the name of a section or setting as the manual writes it."""
-    return ".".join(TERMS.get(part, part) for part in path)
-
-
 def known_entries(table: Mapping[str, Any], known: Collection[str], *path: str) -> dict[str, Any]:
     """Return a table with the keys in `known`. Raises InvalidConfig for other keys, and for two names of one key."""
-    key_by_spelling = {spelling: name for name in known for spelling in (name, documented(name))}
     entries = {}
     for spelling, value in table.items():
-        key = key_by_spelling.get(spelling)
-        if key is None:
-            raise InvalidConfig(documented(*path, spelling), value, unknown_key(spelling, list(map(documented, known))))
-        if key in entries:
-            raise InvalidConfig(documented(*path, key), value, f"`{key}` is another name for it. Use only one of them.")
+        key = spelling if spelling in known else EARLIER_NAMES.get(spelling, "")
+        if key not in known:
+            raise InvalidConfig(".".join((*path, spelling)), value, unknown_key(spelling, list(known)))
+        if key != spelling and key in table:
+            raise InvalidConfig(".".join((*path, key)), value, f"`{spelling}` is its former name. Use only `{key}`.")
         entries[key] = value
     return entries
 

@@ -15,6 +15,7 @@ from scheduler.model.events import (
 )
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
+from scheduler.model.resources import NOTHING
 from scheduler.model.service import service_key
 from scheduler.queries.forecast import QuotaHeadroom
 from scheduler.settings.quotas import limits_submissions, submission_demands
@@ -76,20 +77,19 @@ class ClusterLimits:
         await trio.lowlevel.checkpoint()
         return self._machine.quota_headroom(draws)
 
-    async def check_resize(self, job_id: int, spec: JobSpec) -> list[str]:
-        """Return a warning if a job's new size exceeds a limit, counted over all home nodes.
+    async def check_resize(self, job_id: int, spec: JobSpec) -> None:
+        """Raise LimitExceeded if a job's new size exceeds a limit, counted over all home nodes.
 
-        With the policy `strict_resize`, raises LimitExceeded instead, or Busy if the queue leader does not respond.
+        Raises Busy if the job grows within a limit and the queue leader does not respond.
         """
         if spec.request == self._machine.spec(job_id).request:
-            return []
-        settings = self._machine.cluster_settings
-        headroom = await self._headroom_at_leader(self._machine.resize_growth(job_id, spec))
-        if headroom is None and settings.policy.strict_resize:
+            return
+        growth = tuple((quota, added) for quota, added in self._machine.resize_growth(job_id, spec) if added != NOTHING)
+        if not growth:
+            return
+        headroom = await self._headroom_at_leader(growth)
+        if headroom is None:
             raise Busy(f"Cannot update job {job_id}: the queue leader, which checks limits, is unreachable. Try again.")
-        if headroom is None or headroom.units:
-            return []
-        limit = describe_exhausted(settings, headroom.exhausted, headroom.dimension)
-        if settings.policy.strict_resize:
+        if not headroom.units:
+            limit = describe_exhausted(self._machine.cluster_settings, headroom.exhausted, headroom.dimension)
             raise LimitExceeded(f"Cannot update job {job_id}: {limit}.")
-        return [f"{limit}, which the running jobs now exceed. Further jobs wait until the usage is below that limit"]

@@ -31,6 +31,7 @@ from scheduler.core.records import (
 )
 from scheduler.executor.draining import DRAIN_KEY, DrainRecord
 from scheduler.home.usage import UsageTotals
+from scheduler.migrations.settings import read_settings
 from scheduler.model.environment import Variables
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobRecord, JobSpec
@@ -119,7 +120,7 @@ def _table_error(rows: Content, table: str, shared_keys: Container[str]) -> str:
         if table == USAGE:  # There can be millions.
             deque(map(msgspec.msgpack.Decoder(kind).decode, rows.get(USAGE, {}).values()), maxlen=0)
             return "" if all(has_own_key(key, None) for key in rows.get(USAGE, ())) else WRONG_KEY
-        records: dict[str, Any] = read_table(rows, table, kind)
+        records: dict[str, Any] = read_settings(rows) if table == SETTINGS else read_table(rows, table, kind)
         referenced_keys = map(_shared_key, records.values())
         if any(key and key not in shared_keys for key in referenced_keys):
             return "the row with its environment is missing or damaged"

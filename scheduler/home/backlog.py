@@ -27,9 +27,6 @@ class Backlog:
     def __len__(self) -> int:
         return len(self._sizes)
 
-    def count(self, owner: str) -> int:
-        return self._counts[owner]
-
     def add(self, job_id: int, owner: str, size: int, base: Base | None = None) -> None:
         """Count a new or restored job. `size` excludes the base of its environment, which is counted only once."""
         self._sizes[job_id] = size

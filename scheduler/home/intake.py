@@ -163,7 +163,6 @@ class Intake(Component):
             return earlier_id
         spec = self.validate_submission(event)
         if not event.is_replacement:
-            self._job_policy.check_count(event.owner, self.backlog.count(event.owner), 1)
             self._quotas.check_submissions(event.owner, (spec,))
         self.backlog.check(event.owner, incoming=1, size=self._size)
         return spec
@@ -186,7 +185,6 @@ class Intake(Component):
         incoming = earlier_ids.count(None)
         size = 0
         if incoming:
-            self._job_policy.check_count(owner, self.backlog.count(owner), incoming)
             self.backlog.check(owner, incoming, size=0)
         specs_or_ids: list[JobSpec | int] = []
         for position, (event, id_) in enumerate(zip(events, earlier_ids, strict=True)):

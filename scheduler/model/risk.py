@@ -20,7 +20,6 @@ class RiskCode(enum.StrEnum):
     ABANDONED_IMAGES = "abandoned-images"
     ABANDONED_HISTORY = "abandoned-history"
     RUNNING_WRITERS = "running-writers"
-    ADOPTED_SERVICE = "adopted-service"
     MISSING_VOLUME = "missing-volume"
     OVERWRITTEN_VOLUME = "overwritten-volume"
     MISSING_SUBDIRECTORY = "missing-subdirectory"

@@ -12,6 +12,7 @@ from scheduler.model.settings import (
     PREEMPTIONS_MAX,
     RESOURCE_FIELDS,
     RESOURCES_MAX,
+    TASKS,
     TIER_MAX,
     Account,
     Allowed,
@@ -49,10 +50,6 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "time_limit_default_s": TIME_LIMIT,
     "shares": (1, 1_000_000, "Use a number from 1 to 1000000."),
     "count": (0, 1 << 40, "The value must be at least 0."),
-    "tasks_max": LIMIT,
-    "cpu_milli_max": LIMIT,
-    "memory_bytes_max": LIMIT,
-    "jobs_max": LIMIT,
     "running_jobs_max": COUNT,
     "submitted_jobs_max": COUNT,
     "user_running_jobs_max": COUNT,
@@ -182,10 +179,13 @@ def _is_user_name(name: str) -> bool:
 def _check_accounting(value: AnySetting) -> None:
     for field in RESOURCE_FIELDS:
         amounts: dict[str, float] = getattr(value, field, {})
-        require(len(amounts) <= RESOURCES_MAX, field, len(amounts), f"List at most {RESOURCES_MAX} resources.")
+        is_total = field == "resources_max"
+        count = len(amounts.keys() - {"cpu", "memory", TASKS}) if is_total else len(amounts)
+        require(count <= RESOURCES_MAX, field, count, f"List at most {RESOURCES_MAX} resources.")
         for name, amount in amounts.items():
             expected = "Use cpu, memory, billing or the name of a custom resource, such as gpu or gpu/a100."
-            require(_RESOURCE.fullmatch(name) and not _RESERVED.fullmatch(name), field, name, expected)
+            is_resource = _RESOURCE.fullmatch(name) and not _RESERVED.fullmatch(name)
+            require(is_resource or (is_total and name == TASKS), field, name, expected)
             counts_nodes = "resources" in field or field == "spare"
             require(name != NODES or counts_nodes, field, name, "Nodes have no budget and no weight.")
             require(

@@ -32,7 +32,7 @@ CHANGES_MAX = 100
 
 
 class Setting(msgspec.Struct, frozen=True, gc=False, kw_only=True, omit_defaults=True, forbid_unknown_fields=True):
-    """Base class of all cluster settings. A kind ignores unknown fields if stored settings can have a deleted one."""
+    """Base class of all cluster settings."""
 
 
 class Partition(Setting, frozen=True, tag="partition"):
@@ -90,7 +90,7 @@ class Limited(Setting, frozen=True, kw_only=True):
     """
 
     resources_max: dict[str, float] = msgspec.field(default_factory=dict)
-    """The total resources of all running jobs."""
+    """The total resources of all running jobs, which can also include `nodes` and `tasks`."""
     running_jobs_max: int | None = None
     submitted_jobs_max: int | None = None
     """The number of unfinished jobs. Further submissions are rejected."""
@@ -152,16 +152,11 @@ class Association(Group, frozen=True, tag="association"):
 class Account(Group, frozen=True, tag="account"):
     """An account, with its users, its fair share and limits on the total of its jobs and those of its sub-accounts.
 
-    An account without users and associations is open to everyone. For `tasks_max`, `cpu_milli_max` and
-    `memory_bytes_max`, 0 means no limit.
+    An account without users and associations is open to everyone.
     """
 
     users: tuple[str, ...] = ()
     shares: int = 1
-    tasks_max: int = 0
-    cpu_milli_max: int = 0
-    memory_bytes_max: int = 0
-    jobs_max: int = 0
     parent: str = ""
     qos: tuple[str, ...] = ()
     """The QOS that jobs may use. If empty, the parent's list applies."""
@@ -178,16 +173,11 @@ class Account(Group, frozen=True, tag="account"):
 class User(Limited, frozen=True, tag="user"):
     """A user's default account, fair share and limits across all accounts.
 
-    The user `*` applies to all other users. For `tasks_max`, `cpu_milli_max`, `memory_bytes_max` and `jobs_max`, 0
-    means no limit.
+    The user `*` applies to all other users.
     """
 
     account: str = ""
     shares: int = 1
-    tasks_max: int = 0
-    cpu_milli_max: int = 0
-    memory_bytes_max: int = 0
-    jobs_max: int = 0
 
 
 class Licence(Setting, frozen=True, tag="licence"):
@@ -253,7 +243,7 @@ class Preemption(Setting, frozen=True, tag="preemption"):
     """Whether a job preempts only the jobs whose QOS is in the `preempts` list of its own QOS."""
 
 
-class Safety(Setting, frozen=True, tag="safety", forbid_unknown_fields=False):
+class Safety(Setting, frozen=True, tag="safety"):
     """The policy for removed hosts."""
 
     final_removal: bool = False
@@ -268,7 +258,7 @@ class Allowed(enum.StrEnum):
     OPERATORS = "operators"
 
 
-class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
+class Policy(Setting, frozen=True, tag="policy"):
     """The bounds on what regular users may choose. For null, `strict` decides."""
 
     require_association: bool = False
@@ -298,12 +288,6 @@ class Policy(Setting, frozen=True, tag="policy", forbid_unknown_fields=False):
     """How long a schedule skips its runs because an earlier one may still be running on a failed host."""
     rebalance_moves_per_hour: int = 0
     """How many service instances the cluster may move by itself in one hour. 0 disables automatic rebalancing."""
-    strict_resize: bool = False
-    """Whether to refuse a resize that exceeds a limit together with the jobs of other home nodes."""
-    inherit_sandbox: bool = False
-    """Whether the jobs and schedules that a sandboxed job submits get the sandbox too."""
-    rerun_new_ids: bool = False
-    """Whether a rerun of failed tasks gets its own Slurm IDs by default, instead of those of its first job."""
     reserve_usage: bool = False
     """Whether new tasks must fit beside the measured usage of a Compose service without memory keys."""
     strict: bool | None = None
@@ -351,27 +335,6 @@ RESOURCE_FIELDS = (
     "resources_max", "minutes_max", "run_minutes_max", "job_resources_min", "job_resources_max", "user_resources_max",
     "account_resources_max", "billing", "spare",
 )  # fmt: skip
-_NEWEST_FIELDS: dict[type[Setting], tuple[str, ...]] = {
-    Partition: Partition.__struct_fields__[Partition.__struct_fields__.index("default_for_services") :],
-    Qos: ("run_minutes_max", *Qos.__struct_fields__[Qos.__struct_fields__.index("preempts") :]),
-    Association: ("run_minutes_max", "shares_parent", "partitions"),
-    Account: ("run_minutes_max", "members_only", "coordinators", "shares_parent"),
-    User: ("run_minutes_max",),
-    Preemption: ("grace_s", "freeze_timed", "warn_signal", "by_qos"),
-    Policy: (
-        "batch_lost_grace_s",
-        "schedule_lost_grace_s",
-        "rebalance_moves_per_hour",
-        "strict_resize",
-        "inherit_sandbox",
-        "rerun_new_ids",
-        "reserve_usage",
-        "strict",
-    ),
-    Safety: ("final_removal",),
-}
-"""The fields that need the current cluster version."""
-_LATER_FIELDS = (*Group.__struct_fields__, "billing", "parent", "qos", "default_qos", "description", "organization")
 
 
 class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -383,17 +346,6 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
     value: AnySetting | None
     forget_unix_s: float = 0.0
     """The time after which the entry can be discarded, or 0 for never."""
-
-
-def later_fields(value: Setting) -> dict[str, bool]:
-    """Map each field that a release with this kind of setting lacks to whether it differs from its default."""
-    fields = _NEWEST_FIELDS.get(type(value), ())
-    if isinstance(value, Partition | Ranking | Account | User):
-        fields += tuple(field for field in value.__struct_fields__ if field in _LATER_FIELDS)
-    if not fields:
-        return {}
-    default = type(value)()
-    return {field: getattr(value, field) != getattr(default, field) for field in fields}
 
 
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {

@@ -4,6 +4,7 @@ from collections import Counter
 from collections.abc import Collection
 from functools import partial
 from math import inf
+from typing import Any
 
 from msgspec.structs import replace
 
@@ -274,6 +275,9 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def usage_of_jobs(self) -> list[JobUsage]:
         return list(self._parts.home.usage.of_jobs(self._parts.home.jobs))
+
+    def unconverted_setting(self, name: str) -> dict[str, Any]:
+        return self._parts.settings.unconverted_fields(name)
 
     def settings(self) -> list[tuple[str, AnySetting]]:
         """Return this node's copy of the cluster settings, sorted by name."""

@@ -2,9 +2,6 @@
 
 As in Docker Compose, a service is reachable by its short name inside its project and by its qualified name everywhere.
 `JobSpec.project` records the membership.
-
-A service that an earlier release deployed from a Compose file has neither a project nor a qualified name. It counts as
-part of the project if it resembles the file's definition, and it retains its name.
 """
 
 import re
@@ -15,7 +12,6 @@ from msgspec.structs import replace
 
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice
-from scheduler.model.risk import Risk, RiskCode
 from scheduler.model.service import Service, is_service_name
 from scheduler.model.spec.deploy import Pull
 from scheduler.services.segments import share_network
@@ -68,20 +64,7 @@ def name_to_deploy(get: ServiceLookup, name: str, spec: JobSpec) -> str:
 
 def belongs_to_other_project(service: Service, spec: JobSpec) -> bool:
     """Return whether deploying a project's `spec` would replace a service that is not part of that project."""
-    service_project = project_of(service)
-    if not spec.project or service_project == spec.project:
-        return False
-    if service_project:
-        return True
-    return not _is_similar(service.versions[-1].spec, spec)
-
-
-def adoption_risks(service: Service, spec: JobSpec) -> list[Risk]:
-    """Return the risk if a project's `spec` would replace a service that is only guessed to belong to the project."""
-    if not spec.project or project_of(service) or belongs_to_other_project(service, spec):
-        return []
-    danger = f"The service {service.name} has no project, and project {spec.project} takes it over."
-    return [Risk(RiskCode.ADOPTED_SERVICE, danger, "Remove that service, or use another name in the project.")]
+    return spec.project not in ("", project_of(service))
 
 
 def resolve_in_project(get: ServiceLookup, services: ServiceLister, name: str, project: str) -> str:
@@ -209,22 +192,3 @@ def project_of(service: Service) -> str:
 
 def untagged(image: str) -> str:
     return _VERSION.sub("", image)
-
-
-def _is_similar(old: JobSpec, new: JobSpec) -> bool:
-    """Return whether `new` looks like an edit of `old`, because more than half of their identifying traits match."""
-    old_traits = _traits(old)
-    new_traits = _traits(new)
-    return 2 * len(old_traits & new_traits) > len(old_traits | new_traits)
-
-
-def _traits(spec: JobSpec) -> set[object]:
-    commands = [spec.words] if spec.words else []
-    return {
-        untagged(spec.image),
-        *commands,
-        *spec.env,
-        *((port.protocol, port.host_port or port.port) for port in spec.networking.publish),
-        *((volume.name, volume.folder, volume.target) for volume in spec.files.volumes),
-        *(config.target for config in spec.files.configs),
-    }

@@ -106,7 +106,7 @@ class ServiceRequests(Component):
             project = event.spec.project
             raise OperationNotAllowed(
                 f"Service {event.name} already exists and does not belong to project {project}. "
-                "Use another project name."
+                "Remove that service, or use another project name."
             )
         self._check_ports(key, event)
         new = noting_replicas(old, self._with_spec(fx, old, event, replicas, at_once))

@@ -14,7 +14,7 @@ from scheduler.core.clock import WallClock, format_time
 from scheduler.model.allocated import whole_node
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
-from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerOverloaded, OwnerSuspended
+from scheduler.model.errors import InvalidSpec, LimitExceeded, OperationNotAllowed, OwnerSuspended
 from scheduler.model.formatting import format_size
 from scheduler.model.job import Constraint, JobKind, JobSpec, OnLost, Operator, PendingReason
 from scheduler.model.placeholders import is_interactive
@@ -35,7 +35,6 @@ from scheduler.settings.associations import (
     qos_setting,
     qos_tier,
     resolve_qos,
-    user_setting,
 )
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 from scheduler.settings.gang_memory import with_bounded_shares
@@ -234,18 +233,6 @@ class JobPolicy:
         pins = (volume_pin(node, volumes) for node, volumes in volumes_by_node.items())
         others = (constraint for constraint in spec.constraints if not pinned_volumes(constraint))
         return msgspec.structs.replace(spec, constraints=(*others, *pins))
-
-    def check_count(self, owner: str, unfinished: int, incoming: int) -> None:
-        """Raise OwnerOverloaded if `incoming` more jobs would exceed the user's limit of unfinished jobs at this
-        home.
-        """
-        user = user_setting(self.settings, owner)
-        maximum = user.jobs_max if user is not None else 0
-        if maximum and unfinished + incoming > maximum:
-            raise OwnerOverloaded(
-                f"Cannot submit more jobs: the jobs_max setting limits {owner} to {maximum} unfinished jobs on this "
-                "home node. Wait for jobs to finish, or cancel some."
-            )
 
     def _account(self, owner: str, requested: str, *, allow_label: bool) -> str:
         """Return the account for a job, which is `requested` or else the owner's default account.

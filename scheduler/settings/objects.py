@@ -80,7 +80,7 @@ class ObjectTable[E: VersionedEntry](Component):
 
     def stored_form(self, fx: Effects, entry: E) -> StoredObject:
         key = f"{self.name}/{entry.name}"
-        return StoredObject(key, entry.version, entry.author, fx.row(entry), entry.forget_unix_s)
+        return StoredObject(key, entry.version, entry.author, self._row(fx, entry), entry.forget_unix_s)
 
     def merge(self, fx: Effects, entries: list[E]) -> list[E]:
         for entry in entries:
@@ -89,6 +89,9 @@ class ObjectTable[E: VersionedEntry](Component):
                 fx.delete(self.name, evicted_key)
         newer = self.map.merge(entries, self._wall.unix_s(fx.now))
         for entry in newer:
-            fx.put(self.name, entry.name, fx.row(entry))
+            fx.put(self.name, entry.name, self._row(fx, entry))
             self.changed[entry.name] = None
         return newer
+
+    def _row(self, fx: Effects, entry: E) -> bytes:
+        return fx.row(entry)

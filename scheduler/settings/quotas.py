@@ -31,13 +31,11 @@ from scheduler.model.settings import (
     DEFAULT_QOS,
     NODES,
     TASKS,
-    Account,
     Group,
     Licence,
     Limited,
     Partition,
     Qos,
-    User,
 )
 from scheduler.settings.associations import association_path, charged_account, qos_setting, user_setting
 from scheduler.settings.billing import billing_milli
@@ -149,18 +147,12 @@ def quota_limits(settings: ClusterSettings, name: str) -> Limits:
         limits = {**_per_user_limits(path), **scaled_amounts(qos.user_resources_max if qos is not None else {})}
     value = quota_setting(settings, name)
     if value is not None:
-        limits = {JOBS: value.running_jobs_max, SUBMITTED: _submitted_jobs_max(value), **limits}
+        limits = {JOBS: value.running_jobs_max, SUBMITTED: value.submitted_jobs_max, **limits}
         for dimension, minutes in value.minutes_max.items():
             limits[dimension + MINUTES] = _budget_amount(dimension, minutes)
         for dimension, minutes in value.run_minutes_max.items():
             limits[dimension + RUN + MINUTES] = _budget_amount(dimension, minutes)
         limits |= scaled_amounts(value.resources_max)
-    if isinstance(value, User | Account):
-        totals = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, TASKS: value.tasks_max}
-        for dimension, total in totals.items():
-            if total:
-                resource_limit = limits.get(dimension)
-                limits[dimension] = total if resource_limit is None else min(total, resource_limit)
     return {dimension: maximum for dimension, maximum in limits.items() if maximum is not None}
 
 
@@ -248,21 +240,13 @@ def _enforced_quotas(
     return enforced
 
 
-def _submitted_jobs_max(value: Limited) -> int | None:
-    """Return a setting's limit of unfinished jobs. An account's `jobs_max` counts as one too."""
-    maximum = value.submitted_jobs_max
-    if isinstance(value, Account) and value.jobs_max:
-        return value.jobs_max if maximum is None else min(maximum, value.jobs_max)
-    return maximum
-
-
 @derived
 def limits_submissions(settings: ClusterSettings) -> bool:
     """Return whether any setting limits the number of unfinished jobs."""
     values = [entry.value for entry in settings.entries() if isinstance(entry.value, Limited)]
     per_user = (group.user_submitted_jobs_max for group in values if isinstance(group, Group))
     per_account = (setting.account_submitted_jobs_max for setting in values if isinstance(setting, Qos))
-    in_total = (_submitted_jobs_max(setting) for setting in values)
+    in_total = (setting.submitted_jobs_max for setting in values)
     return any(limit is not None for limit in (*per_user, *per_account, *in_total))
 
 

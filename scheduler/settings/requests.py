@@ -1,12 +1,15 @@
 """Handle operators' changes of the cluster's settings, which scheduler/model/settings.py defines."""
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
+from typing import Any, override
 
 import msgspec
 
 from scheduler.core.effects import Effects
-from scheduler.core.records import SETTINGS
+from scheduler.core.records import SETTINGS, Rows
+from scheduler.core.versioned_map import version_key
+from scheduler.migrations import settings as migrations
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import SetSetting
 from scheduler.model.formatting import did_you_mean
@@ -21,6 +24,63 @@ class SettingsTable(ObjectTable[SettingEntry]):
     def __init__(self, shared: Shared) -> None:
         super().__init__(shared, SETTINGS, SettingEntry, shared.settings)
         self.settings = shared.settings
+        self._unconverted: dict[str, tuple[SettingEntry, bytes]] = {}
+        """Each entry with its stored row, which stays as it is for release 0.10 until cluster version 11."""
+
+    @override
+    def restore(self, fx: Effects, rows: Rows) -> None:
+        self.share(fx, self._read(rows.get(SETTINGS, {}).values()), announce=False)
+        super().restore(fx, {})
+        self.convert_rows(fx)
+
+    @override
+    def on_stored(self, fx: Effects, values: Iterable[bytes]) -> None:
+        self.merge(fx, self._read(values))
+        self.convert_rows(fx)
+
+    def _read(self, rows: Iterable[bytes]) -> list[SettingEntry]:
+        decoded = [(migrations.decode_setting(row), row) for row in rows]
+        for entry, row in decoded:
+            known = self._unconverted.get(entry.name)
+            if known is None or version_key(entry) > version_key(known[0]):
+                self._unconverted[entry.name] = entry, row
+        return [entry for entry, _ in decoded]
+
+    @override
+    def merge(self, fx: Effects, entries: list[SettingEntry]) -> list[SettingEntry]:
+        newer = super().merge(fx, entries)
+        if not self._cluster_version.allows(11):
+            self._unconverted |= {entry.name: (entry, self._row(fx, entry)) for entry in newer}
+        return newer
+
+    @override
+    def _row(self, fx: Effects, entry: SettingEntry) -> bytes:
+        known, row = self._unconverted.get(entry.name, (None, b""))
+        if known == entry:
+            return row
+        if self._cluster_version.allows(11):
+            return fx.row(entry)
+        return migrations.previous_row(fx.row(entry), replaced_row=row)
+
+    def convert_rows(self, fx: Effects) -> None:
+        """Store the entries of earlier releases in the current form, as soon as the cluster version allows that.
+
+        All nodes compute the same amendment, which loses to any concurrent change of an operator.
+        """
+        if not self._cluster_version.allows(11):
+            return
+        unconverted, self._unconverted = self._unconverted, {}
+        amended = [
+            msgspec.structs.replace(entry, version=entry.version + 1)
+            for entry, row in unconverted.values()
+            if self.map.entry(entry.name) == entry and migrations.has_earlier_fields(row)
+        ]
+        self.share(fx, amended, announce=False)
+
+    def unconverted_fields(self, name: str) -> dict[str, Any]:
+        """Return the fields of a setting as release 0.10 reads them, while the cluster version is 10."""
+        _, row = self._unconverted.get(name, (None, b""))
+        return migrations.stored_fields(row)
 
     @contextmanager
     def draft(self) -> Iterator[None]:
@@ -43,6 +103,8 @@ class SettingsTable(ObjectTable[SettingEntry]):
         if event.value is not None:
             for field, since in gated_fields(event.value).items():
                 self._cluster_version.require(since, field)
+            if not migrations.has_previous_form(event.value):
+                self._cluster_version.require(11, "this value of resources_max")
         if event.value is None:
             fx.notify(Notice(NoticeKind.SETTING_REMOVED, f"{event.name} removed", by=event.by))
         else:

@@ -15,7 +15,6 @@ from scheduler.model.settings import (
     Partition,
     Qos,
     Reservation,
-    User,
 )
 from scheduler.model.spec.queueing import After
 
@@ -67,11 +66,7 @@ def _limits(settings: Settings, owner: str, spec: JobSpec) -> Iterator[tuple[str
     account = spec.queueing.account
     inherited_jobs = None
     for name, value in scopes(settings, owner, spec).items():
-        maxima = _maxima(value.resources_max, value.running_jobs_max)
-        if isinstance(value, User | Account):
-            quotas = {"cpu": value.cpu_milli_max, "memory": value.memory_bytes_max, "tasks": value.tasks_max}
-            maxima |= {dimension: amount for dimension, amount in quotas.items() if amount}
-        yield name, maxima
+        yield name, _maxima(value.resources_max, value.running_jobs_max)
         if isinstance(value, Qos):
             yield f"{owner} in {name}", _maxima(value.user_resources_max, value.user_running_jobs_max)
             if account:

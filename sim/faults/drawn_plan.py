@@ -159,7 +159,8 @@ def rule_settings(plan: Plan) -> dict[str, User | Reservation]:
     """Return the limits and the reservation of a plan. Every generated job fits within the limits on its own."""
     rng = random.Random(f"rule settings {plan.seed}")
     settings = dict[str, User | Reservation]()
-    user = rng.choice((User(running_jobs_max=2), User(running_jobs_max=4), User(tasks_max=8), User(cpu_milli_max=7200)))
+    totals = User(resources_max={"tasks": 8}), User(resources_max={"cpu": 7.2})
+    user = rng.choice((User(running_jobs_max=2), User(running_jobs_max=4), *totals))
     start_unix_s = UNIX_ZERO_S + rng.uniform(5.0, plan.fault_phase_s / 2)
     if plan.features.limits:
         settings["user/user"] = user

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import msgspec
 
+from scheduler.migrations.settings import upgrade_snapshot_pages
 from scheduler.migrations.specs import upgrade
 from scheduler.model.job import JobKind, State
 from scheduler.model.ranges import ranges_contain, size
@@ -89,7 +90,15 @@ def pending_tasks(job: JobCopy) -> int:
 
 
 _decode_page = msgspec.json.Decoder(NodeSnapshot).decode
-_decode_live = msgspec.json.Decoder(Live).decode
+
+
+def _decode_live(text: str) -> Live:
+    try:
+        return msgspec.json.decode(text, type=Live)
+    except msgspec.ValidationError:  # Only the files of earlier releases need the memory for a second copy.
+        document = msgspec.json.decode(text, type=dict)
+        upgrade_snapshot_pages(document.get("nodes"))
+        return msgspec.json.decode(msgspec.json.encode(document), type=Live)
 
 
 def decode_page(body: bytes, ignored: set[str] | None = None) -> NodeSnapshot:
@@ -99,6 +108,7 @@ def decode_page(body: bytes, ignored: set[str] | None = None) -> NodeSnapshot:
     """
     try:
         page = msgspec.json.decode(body)
+        upgrade_snapshot_pages([page])
         omitted = Reducer().reduce(page, NodeSnapshot)
         if ignored is not None:
             ignored.update(omitted)

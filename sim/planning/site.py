@@ -75,8 +75,8 @@ def _user_limit_scenario(source: BatchTrace, baseline: Scenario) -> Iterator[Alt
     limits = dict(baseline.settings)
     for name, value in {f"user/{EVERYONE}": User(), **limits}.items():
         if isinstance(value, User):
-            cpu_milli = min(value.cpu_milli_max or inf, limit * 1000)
-            limits[name] = msgspec.structs.replace(value, cpu_milli_max=int(cpu_milli))
+            cores = min(value.resources_max.get("cpu", inf), limit)
+            limits[name] = msgspec.structs.replace(value, resources_max=value.resources_max | {"cpu": cores})
     question = f"What if each user were limited to {limit:,} processors at a time?"
     yield Alternative(f"{limit} a user", question, baseline._replace(settings=list(limits.items())))
 

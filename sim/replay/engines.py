@@ -43,7 +43,7 @@ REQUESTS = {
 DROPS_JOBS = (
     _features(_LIMITED, "submitted_jobs_max")
     | _features(_GROUPS, "user_submitted_jobs_max")
-    | {"user.jobs_max", "account.jobs_max", "qos.account_submitted_jobs_max", "partition.requeue"}
+    | {"qos.account_submitted_jobs_max", "partition.requeue"}
 )
 """The settings that drop more jobs on a busier cluster. In a search, they would favour clusters that are too small."""
 USAGE_RESETS = _features(_LIMITED, "usage_reset_unix_s")
@@ -66,7 +66,7 @@ FAST_QUEUE = Engine(
     | _features("partition", "memory_per_cpu_bytes_max memory_per_node_bytes_max")
     | _features(_LIMITED, "resources_max running_jobs_max job_time_max_s job_resources_max")
     | _features(_GROUPS, "user_running_jobs_max")
-    | _features("user account", "shares tasks_max cpu_milli_max memory_bytes_max")
+    | _features("user account", "shares")
     | _features("user", "account")
     | _features("account", "users parent qos default_qos members_only shares_parent")
     | _features("association", "shares qos default_qos shares_parent partitions")
@@ -113,8 +113,7 @@ WITHOUT_EFFECT = (
     | _features("safety", "final_removal")
     | _features("policy", "services service_users freeze resize bursting stop_grace_max_s service_stop_grace_max_s")
     | _features("policy", "python_image python_index nesting builder_image user_images_bytes_max")
-    | _features("policy", "schedule_lost_grace_s rebalance_moves_per_hour strict_resize inherit_sandbox")
-    | _features("policy", "rerun_new_ids reserve_usage strict")
+    | _features("policy", "schedule_lost_grace_s rebalance_moves_per_hour reserve_usage strict")
     | _features("power", "boot_timeout_s retry_s pack keep_sessions keep_leader")
 )
 _DEFAULT_CONFIG = SchedulerConfig()

@@ -4,17 +4,14 @@ Running minutes and budgets change as time passes. A home node updates them for 
 time, a replay does so only for the quotas that are full enough to block a job.
 """
 
-from collections import Counter
 from dataclasses import dataclass
 from math import inf
 
 from scheduler.home.meters import INTERVAL_S
 from scheduler.home.quota_reporter import budget_draws, describe_exhausted, sum_draws, with_remaining_time
 from scheduler.home.usage import DAY_S, UsageKey
-from scheduler.model.errors import OwnerOverloaded
 from scheduler.model.messages import Draws, QuotaUsage
 from scheduler.model.resources import NOTHING, Resources
-from scheduler.model.settings import User
 from scheduler.model.usage import UsageTotals
 from scheduler.queue.quotas import QuotaTracker
 from scheduler.settings.job_policy import JobPolicy
@@ -49,13 +46,10 @@ class QuotaMeter:
 
     def __init__(self, policy: JobPolicy, quotas: QuotaTracker) -> None:
         self._settings = policy.settings
-        self._policy = policy
-        self._unfinished: Counter[str] = Counter()
         self._wall = policy.wall
         self._quotas = quotas
         self._has_minutes = has_budgets(self._settings)
         self._limits_submissions = limits_submissions(self._settings)
-        self._limits_users = any(user.jobs_max for _, user in self._settings.of_kind(User))
         self._version = 0
         self._used: dict[str, Resources] = {}
         self._licences = LicenceReleases()
@@ -73,11 +67,6 @@ class QuotaMeter:
 
     def admit(self, job: ResolvedJob) -> str:
         """Count a new job as unfinished, or return the limit that rejects it."""
-        if self._limits_users:
-            try:
-                self._policy.check_count(job.owner, self._unfinished[job.owner], incoming=1)
-            except OwnerOverloaded as error:
-                return str(error)
         if self._limits_submissions:
             demands = submission_demands(self._settings, job.owner, job.spec)
             units, quota, dimension = units_within(self._settings, self._used, demands)
@@ -92,10 +81,8 @@ class QuotaMeter:
             self._draw(self._unfinished_usage(job), sign=1)
         if self._has_minutes:
             self._note_demands(job.draws)
-        self._unfinished[job.owner] += 1
 
     def finish(self, job: ResolvedJob) -> None:
-        self._unfinished[job.owner] -= 1
         if self._limits_submissions:
             self._draw(self._unfinished_usage(job), sign=-1)
 

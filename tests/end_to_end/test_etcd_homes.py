@@ -36,7 +36,7 @@ def lost_grace_s() -> float:
 def agents(tmp_path: Path, etcd: RealEtcd, lost_grace_s: float) -> Iterator[Agents]:
     agents = Agents(tmp_path, 2)
     for node in agents.nodes.values():
-        ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nstand_in_after_s = 1.0\n'
+        ledger = f'kind = "etcd"\netcd_urls = ["{etcd.url}"]\netcd_lease_s = 2.0\nfailover_after_s = 1.0\n'
         gossip = "suspicion_min_s = 0.5\n"
         text = node.config.read_text().replace("[gossip]\n", f"[gossip]\n{gossip}")
         text = text.replace("lost_grace_s = 1.0", f"lost_grace_s = {lost_grace_s}")
@@ -135,7 +135,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
 def test_failed_homes_jobs_are_readable_before_failover(agents: Agents) -> None:
     n1 = agents["n1"]
     n2 = agents["n2"]
-    n2.config.write_text(n2.config.read_text().replace("stand_in_after_s = 1.0", "stand_in_after_s = 600"))
+    n2.config.write_text(n2.config.read_text().replace("failover_after_s = 1.0", "failover_after_s = 600"))
     restart(n2)
     agents.round_up()
     runs = n1.submit(argv=["sleep", "600"], constraints=["node=n2"])

@@ -61,7 +61,7 @@ def test_concurrent_changes_through_different_nodes_all_take_effect(lab: Command
     lab.ok("service", "rm", "merged")
     on_each_node("settings", "set", "user/merged", last=["shares=2", "tasks_max=3", "cpu_max=4"])
     (user,) = lab.ok("settings", "show", "--json").json
-    assert (user["shares"], user["tasks_max"], user["cpu_milli_max"]) == (2, 3, 4000)
+    assert (user["shares"], user["resources_max"]) == (2, {"tasks": 3, "cpu": 4})
 
 
 def test_only_one_of_concurrent_deployments_gets_a_port(lab: CommandLine) -> None:

@@ -79,15 +79,12 @@ def test_directory_account_has_its_name_and_all_its_groups(node):
     ]
 
 
-def test_policy_passes_the_profile_on_to_the_jobs_that_a_job_submits(node):
+def test_jobs_that_a_job_submits_inherit_its_profile(node):
     node.lab.ok("settings", "set", "partition/open", "open=true")
     try:
         submit = "sbatch --wait -p open --mem=50M -o child.out --wrap 'echo $FOFOCA_ISOLATION'"
-        assert node.run(f"{submit} >/dev/null; cat child.out") == "login\n"
-        node.lab.ok("settings", "set", "policy/default", "inherit_sandbox=true")
         assert node.run(f"{submit} >/dev/null; cat child.out") == f"{node.profile}\n"
     finally:
-        node.lab.ok("settings", "set", "policy/default", "inherit_sandbox=false")
         node.lab.ok("settings", "remove", "partition/open")
 
 

@@ -108,9 +108,9 @@ def test_settings_accept_api_field_names(fofoca: Callable[..., Any], agent: Any)
     assert changed(fofoca, agent, "user/a", "cpu_milli_max=2000", "memory_bytes_max=1G") == {
         "cpu_milli_max": 2000, "memory_bytes_max": 1 << 30,
     }  # fmt: skip
-    assert changed(fofoca, agent, "user/a", "cpu_milli_max=1.5", "memory_bytes_max=0")["cpu_milli_max"] == 1500
+    assert changed(fofoca, agent, "user/a", "cpu_milli_max=1.5")["cpu_milli_max"] == 1500
     agent.prepare("PATCH", "/v1/settings/user/a", {})
-    assert "For 2 cores, use cpu_max=2" in fofoca("settings", "set", "user/a", "cpu_milli_max=2").err
+    assert "For 2 cores, use resources_max=cpu=2" in fofoca("settings", "set", "user/a", "cpu_milli_max=2").err
 
 
 def test_settings_set_keeps_unnamed_fields(fofoca: Callable[..., Any], agent: Any) -> None:

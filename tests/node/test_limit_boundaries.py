@@ -36,9 +36,9 @@ from tests.scheduler.sites.harness import SPEC, SiteHarness, site
 CONFIG = AgentConfig()
 SCHEDULER_CONFIG = SchedulerConfig(
     history_jobs=CONFIG.scheduler.history_jobs_max,
-    sites_max=CONFIG.door.sites_max,
-    sites_per_owner_max=CONFIG.door.sites_per_user_max,
-    sites_up_per_owner_max=CONFIG.door.sites_up_per_user_max,
+    sites_max=CONFIG.gateway.sites_max,
+    sites_per_owner_max=CONFIG.gateway.sites_per_user_max,
+    sites_up_per_owner_max=CONFIG.gateway.sites_up_per_user_max,
 )
 
 

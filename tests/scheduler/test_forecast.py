@@ -30,7 +30,9 @@ def test_forecast_reports_a_quota_in_use(quota: str, gang: Gang | None) -> None:
     tasks = gang.size if gang else 1
     licensed = quota.startswith("licence")
     set_setting(
-        cluster, quota, Licence(count=tasks) if licensed else User(cpu_milli_max=tasks * SPEC.request.cpu_milli)
+        cluster,
+        quota,
+        Licence(count=tasks) if licensed else User(resources_max={"cpu": tasks * SPEC.request.cpu_milli / 1000}),
     )
     cluster.run(5)
     spec = replace(SPEC, gang=gang, queueing=Queueing(licences={"solver": 1} if licensed else {}))

@@ -80,10 +80,8 @@ def _limits() -> Iterator[Case]:
         yield from cases(changed(decaying, name, minutes_max={"cpu": 130}), name, budget_decays=False)
         if kind != "user":
             yield from cases(pair(), name, user_running_jobs_max=1, user_submitted_jobs_max=1)
-        if kind in ("user", "account"):
-            yield from cases(pair(), name, tasks_max=1, cpu_milli_max=2000, memory_bytes_max=3 * GIB)
-    yield from cases(pair(), "user/ana", jobs_max=1)
-    yield from cases(pair(), "account/a", jobs_max=1)
+        for amounts in ({"tasks": 1}, {"memory": 3 * GIB}):
+            yield from cases(pair(), name, resources_max=amounts)
     yield from cases(pair(), "qos/q", user_resources_max={"cpu": 2}, account_resources_max={"cpu": 2})
     yield from cases(pair(), "qos/q", account_running_jobs_max=1, account_submitted_jobs_max=1)
     yield from cases(pair(), "qos/q", job_resources_min={"cpu": 3})

@@ -88,7 +88,7 @@ def test_user_with_less_usage_starts_first() -> None:
 def test_user_limit_is_enforced_and_does_not_block_others() -> None:
     work = workload([(0, 100, 1)] * 10 + [(1, 100, 6)])
     details = [Details("ana")] * 10 + [Details("ben")]
-    limit = ("user/ana", User(cpu_milli_max=2000))
+    limit = ("user/ana", User(resources_max={"cpu": 2}))
     starts_s = starts(work, details, limit)
     assert starts_s[10] == 1
     assert peak_processors((at_s, at_s + 100, 1) for at_s in starts_s[:10] if at_s is not None) == 2

@@ -18,7 +18,7 @@ from sim.traces.batch_trace import BatchTrace
 
 CPU = NodeType("c", 16, "64G", count=6)
 GPU = NodeType("g", 16, "128G", count=2, gpus=4, labels={"kind": "gpu"})
-LIMITS: Settings = [("user/*", User(cpu_milli_max=48_000))]
+LIMITS: Settings = [("user/*", User(resources_max={"cpu": 48}))]
 PARTITIONS: Settings = [
     ("partition/batch", Partition(default=True)),
     ("partition/gpu", Partition(constraints=(Constraint("kind", Operator.IN, ("gpu",)),), tier=1)),
@@ -43,7 +43,7 @@ def scenario(jobs: int, cluster: Cluster, settings: Settings, gap_s: float) -> S
     return Scenario(BatchTrace(work, cluster.processors, Findings("mixed"), {}), cluster, settings)
 
 
-@pytest.mark.parametrize("limits", [[], [("user/*", User(cpu_milli_max=16_000, tasks_max=2))]])
+@pytest.mark.parametrize("limits", [[], [("user/*", User(resources_max={"cpu": 16, "tasks": 2}))]])
 def test_jobs_start_at_the_same_times_without_a_choice_of_nodes(limits: Settings) -> None:
     exact = scenario(300, Cluster((CPU.with_count(1),)), [("ranking/default", Ranking(share_s=0)), *limits], 750)
     assert exact._replace(fast=JobCache()).replay().starts_s == exact.replay().starts_s
@@ -57,7 +57,7 @@ def test_waits_match_with_partitions_limits_and_fair_share() -> None:
     assert (fast.mean_wait_s, fast.p95_wait_s) == pytest.approx((real.mean_wait_s, real.p95_wait_s), rel=0.15)
 
 
-@pytest.mark.parametrize("limit", [User(tasks_max=3), User(cpu_milli_max=48_000)])
+@pytest.mark.parametrize("limit", [User(resources_max={"tasks": 3}), User(resources_max={"cpu": 48})])
 def test_unblocking_in_batches_hardly_changes_the_waits(limit: User) -> None:
     busy = scenario(1500, Cluster((CPU, GPU)), [*PARTITIONS, ("user/*", limit)], 130)._replace(fast=JobCache())
     schedule = busy._replace(approximates_backlogs=True).replay()

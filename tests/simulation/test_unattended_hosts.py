@@ -79,7 +79,7 @@ async def test_diskless_host_gets_no_volume_backup(simulation):
 
 
 async def ports_after_two_takeovers(simulation, failover_ports):
-    passive = HostSpec(config={"ledger": {"stand_in": False}})
+    passive = HostSpec(config={"ledger": {"failover": False}})
     await simulation.start([HostSpec(config={"ledger": {"failover_ports": failover_ports}}), *[passive] * 4], ha=True)
 
     def listening():

@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping
 from typing import Any
 
 from fofoca_cli.slurm.associations import ROOT, AccountTree
-from fofoca_cli.slurm.limit_words import WORDS, Fields, format_word
+from fofoca_cli.slurm.limit_words import WORDS, Fields, format_word, with_fields
 from fofoca_cli.slurm.site_import.association_import import close_qos, convert_fields, requires_reservation
 from node.base.errors import InvalidValue
 lazy from node.api.schema.setting_fields import setting
@@ -37,6 +37,9 @@ class _Reader:
     def _entry(self, kind: str, name: str) -> Fields:
         return self.settings.setdefault((kind, name), self._tree.fields(kind, name))
 
+    def _update(self, kind: str, name: str, fields: Fields) -> None:
+        self.settings[kind, name] = with_fields(self._entry(kind, name), fields)
+
     def _has(self, kind: str, name: str) -> bool:
         return (kind, name) in self.settings or self._tree.has(kind, name)
 
@@ -47,7 +50,7 @@ class _Reader:
                 raise InvalidValue("Parent", name, "Define the account on an earlier line.")
             self._parent = name
         elif kind == "qos":
-            self._entry(kind, name).update(self._converted(kind, words))
+            self._update(kind, name, self._converted(kind, words))
             if requires_reservation(words):
                 self.skipped[close_qos(name, self._entry(kind, name))] = 1
         elif kind == "user":
@@ -55,12 +58,12 @@ class _Reader:
         elif kind == "account" and name != ROOT:
             parent = self._parent if self._has("account", self._parent) else ""
             membership = {} if self._has(kind, name) else {"members_only": True}
-            self._entry(kind, name).update(self._limits(kind, words), parent=parent, **membership)
+            self._update(kind, name, {**self._limits(kind, words), "parent": parent, **membership})
         else:
             limits = self._limits("account", words)
             has_default_qos = limits.get("qos", ["normal"]) == ["normal"]
             if limits.keys() - {"shares", "qos"} or not has_default_qos:
-                self._entry("account", ROOT).update(limits, members_only=True)
+                self._update("account", ROOT, limits | {"members_only": True})
 
     def _converted(self, kind: str, words: Mapping[str, str]) -> Fields:
         cleared = (word for word, text in words.items() if re.search("(^|=)-1(,|$)", text))
@@ -110,7 +113,7 @@ class _Reader:
         earlier = self.settings.get(("association", name))
         entry = self._entry("association", name)
         if earlier is None:
-            entry.update(limits, partitions=[partition] if partition else [])
+            self._update("association", name, limits | {"partitions": [partition] if partition else []})
         else:
             entry["partitions"] = [*entry["partitions"], partition] if partition and entry["partitions"] else []
             if any(entry.get(field) != value for field, value in limits.items()):
@@ -235,6 +238,8 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
             new = setting(kind, dict(loaded.get((kind, name), {})))
             names = (field for field in old.__struct_fields__ if field not in _RESTORED_DIFFERENTLY)
             lost = [field for field in names if getattr(old, field) != getattr(new, field)]
+            if "resources_max" in lost and _lacks_only_tasks(old, new):
+                lost[lost.index("resources_max")] = "tasks in resources_max"
             if kind == "association" and "shares" in lost and fields.get("shares") is None:
                 lost.remove("shares")  # The dump states the inherited value.
             has_members = fields.get("users") or name in with_members
@@ -242,6 +247,10 @@ def omitted_from_dump(tree: AccountTree) -> Iterator[str]:
                 lost.append("that it is open to all users")
             if lost:
                 yield f"{kind}/{name}: {', '.join(lost)}"
+
+
+def _lacks_only_tasks(old: Any, new: Any) -> bool:
+    return bool(old.resources_max.keys() - new.resources_max.keys() == {"tasks"})
 
 
 def _user_lines(tree: AccountTree, account: str, user: str, default_account: str) -> Iterator[str]:

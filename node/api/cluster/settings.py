@@ -17,7 +17,7 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import ResponseType, route
 from node.api.schema.documents import SettingNameDocument
 from node.api.schema.job_schema import decode
-from node.api.schema.setting_fields import KINDS, document, fields_of, setting
+from node.api.schema.setting_fields import KINDS, document, fields_of, patched, setting
 from node.base.errors import Conflict, InvalidValue, NotFound, NotPermitted, PeerUnreachable
 from node.config.host_settings import KINDS as HOST_KINDS
 from node.config.host_settings import SINCE_VERSION, HostSetting
@@ -65,7 +65,8 @@ class SettingChangeBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True)
 
     `fields`: the fields to set, of which null resets one. If `fields` itself is null, the setting is removed.
     `replace`: whether omitted fields are reset.
-    `expected`: values that the setting must still have, with null for an empty one.
+    `expected`: values that the setting must still have, with null for an empty one. If it has `resources_max`,
+    the change replaces that whole field, instead of only the given resources.
     """
 
     kind: str
@@ -112,7 +113,10 @@ async def put(context: RequestContext) -> dict[str, Any]:
     body_type=dict[str, Any],
 )
 async def patch(context: RequestContext, *, store: Store) -> Any:
-    """Create a setting, or change some of its fields. A null value resets a field to its default."""
+    """Create a setting, or change some of its fields. A null value resets a field to its default.
+
+    In `resources_max`, only the given resources change, and a null amount removes a limit.
+    """
     body = await _permitted_body(context)
     return await _atomically(context, store, partial(_set, context, body, replace=False))
 
@@ -127,7 +131,8 @@ async def patch_several(context: RequestContext, *, store: Store) -> Any:
 
 
 async def _atomically(context: RequestContext, store: Store, merge: Callable[[], Awaitable[Any]]) -> Any:
-    if store.has_quorum_writes:
+    # A leader of release 0.10 would apply the change to its own form of the limits.
+    if store.has_quorum_writes or not context.services.jobs.machine.version.allows(11):
         return await merge()
     # Without high availability, a transaction is atomic only on one node.
     with suppress(PeerUnreachable):
@@ -177,7 +182,7 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
 
     def decide(name: str, change: SettingChangeBody) -> Setting | None:
         stored = _all(context)
-        values[name] = _new_value(name, change, stored)
+        values[name] = _new_value(context, name, change, stored)
         value = values[name]
         if isinstance(value, Power) and value.enabled and not context.services.hosts.records.power.is_available:
             raise Conflict("Cannot let hosts sleep without high availability. Run `fofoca cluster enable-ha`.")
@@ -221,9 +226,16 @@ def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:
             context.warnings.append(as_cost(warning, UNENFORCED_LIMIT))
 
 
-def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]) -> Setting | None:
+def _new_value(
+    context: RequestContext, name: str, change: SettingChangeBody, current_settings: Mapping[str, Setting]
+) -> Setting | None:
     old_fields = fields_of(current_settings[name]) if name in current_settings else {}
     old_document = document(name, current_settings[name]) if name in current_settings else {}
+    machine = context.services.jobs.machine
+    # Before version 11, only agents of release 0.10 forward changes, which refer to the stored form of the limits.
+    has_stored_form = context.forwarded and change.kind in ("user", "account") and not machine.version.allows(11)
+    if has_stored_form:
+        old_fields = old_document = machine.unconverted_setting(name)
     for field, expected in change.expected.items():
         # The round trip gives the stored value the JSON types that `expected` has.
         stored = msgspec.json.decode(msgspec.json.encode(old_document.get(field)))
@@ -235,7 +247,8 @@ def _new_value(name: str, change: SettingChangeBody, current_settings: Mapping[s
         return None
     fields = change.fields
     if not change.replace:
-        fields = {field: value for field, value in (old_fields | fields).items() if value is not None}
+        knows_resources = has_stored_form or "resources_max" in change.expected
+        fields = patched(change.kind, old_fields, fields, by_resource=not knows_resources)
     return setting(_checked_kind(change.kind), fields)
 
 

@@ -210,7 +210,7 @@ def _with_host_user(context: RequestContext, spec: JobSpec) -> JobSpec:
     writes_output_file = spec.script is not None and spec.script.stdout != os.devnull
     if needs_host_user and account is not None and account.uid != 0:
         spec = replace(spec, user=account)
-        if context.principal.is_sandboxed and context.services.policy.inherit_sandbox:
+        if context.principal.is_sandboxed:
             spec = replace(spec, security=replace(spec.security, sandbox=True))
     elif spec.image == HOST_IMAGE and context.principal.admin and (rules.shares_files or not writes_output_file):
         # The admin account cannot write a script's output file into the submitter's directory.

@@ -1,7 +1,5 @@
 """Apply the operator's submission rule to a new or changed job, before the limits of its user."""
 
-from operator import attrgetter
-
 import trio
 from msgspec.structs import replace
 
@@ -18,8 +16,6 @@ from scheduler.settings.change import Change, Source
 from scheduler.settings.submit_rule import CHANGEABLE, Submission, submission_of, with_rule_changes
 
 REFUSED = "refused-by-rule"
-_changeable = attrgetter(*CHANGEABLE)
-_summary = attrgetter(*CHANGEABLE, "gpus", "nodes", "image")
 
 
 async def with_submit_rule(request: Request, change: Change) -> Lowered:
@@ -31,12 +27,6 @@ async def with_submit_rule(request: Request, change: Change) -> Lowered:
     if original is None:
         return change.new, []
     changed = await rule(original)
-    previous = original.previous
-    if previous is not None and _verdict(changed) != _changeable(original) and _is_minor(change, original, previous):
-        # Rules from release 0.9 did not run for such an update, so only a verdict on the update itself applies.
-        unchanged = replace(previous, previous=previous, is_update=True, is_running=original.is_running)
-        if _verdict(await rule(unchanged)) == _verdict(changed):
-            changed = replace(original, notices=() if isinstance(changed, str) else changed.notices)
     if isinstance(changed, str):
         raise NotPermitted(f"The cluster's submission rule refused the request: {changed}", code=REFUSED)
     notices = [as_advice(text, WarningCode.RULE_NOTICE) for text in changed.notices]
@@ -74,16 +64,6 @@ async def _submission(request: Request, change: Change) -> Submission | None:
         return replace(submission, has_partition=bool(change.new.queueing.partition))
     previous = describe(change.old)
     return replace(submission, previous=previous, has_partition=submission.partition != previous.partition)
-
-
-def _is_minor(change: Change, updated: Submission, previous: Submission) -> bool:
-    """Return whether an update keeps the job's name and summary. A script's title does not count as its name."""
-    keeps_name = change.old is not None and change.old.name == change.new.name
-    return keeps_name and _summary(updated) == _summary(previous)
-
-
-def _verdict(outcome: Submission | str) -> object:
-    return outcome if isinstance(outcome, str) else _changeable(outcome)
 
 
 def _describe(submission: Submission, field: str) -> str:

@@ -26,7 +26,7 @@ from scheduler.home.updates import UpdateStatus
 from scheduler.model.errors import JobBusy, UpdateRefused
 from scheduler.model.events import UpdateJob
 from scheduler.model.job import JobSpec, State
-from scheduler.model.job_warning import WarningText, as_delay, warning_fields
+from scheduler.model.job_warning import WarningText, warning_fields
 from scheduler.model.options import OPTIONS
 from scheduler.model.ranges import Ranges
 from scheduler.model.resize import resized
@@ -111,11 +111,10 @@ async def _update_once(
     job = get_visible_job(context.services, context.principal, job_id)
     sets_time_limit = getattr(change, "time_limit_s", UNSET) is not UNSET
     caller = context.principal
-    excesses: list[str] = []
 
     async def commit(specs: list[JobSpec]) -> UpdateStatus:
         if not caller.operator:
-            excesses.extend(await context.services.jobs.limits.check_resize(job_id, specs[0]))
+            await context.services.jobs.limits.check_resize(job_id, specs[0])
         event = UpdateJob(
             job_id, specs[0], selected_tasks, caller.name, sets_time_limit=sets_time_limit, operator=caller.operator
         )
@@ -123,8 +122,7 @@ async def _update_once(
 
     is_running = job.state is not State.PENDING
     update = job_update(job.spec, apply_update(job.spec, change, is_running=is_running), is_running=is_running)
-    outcome, warnings = await admit(context, Work.JOB, update, commit, owner=job.owner)
-    return outcome, [*warnings, *map(as_delay, excesses)]
+    return await admit(context, Work.JOB, update, commit, owner=job.owner)
 
 
 def apply_update(spec: JobSpec, change: msgspec.Struct, *, is_running: bool = False) -> JobSpec:

@@ -71,8 +71,8 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `tasks` repeats only these finished tasks of an array, such as `3` or `0-9,20`.
     `requeue` acts like `scontrol requeue`: a script has the first job's Slurm IDs, and overwrites its output files.
-    `new_ids` selects whether a script gets its own Slurm IDs. With `failed`, the policy's `rerun_new_ids` is the
-    default.
+    `new_ids` selects whether a script gets its own Slurm IDs. By default, it does unless `failed`, `tasks` or
+    `requeue` is set.
     `hold` holds the first of the new jobs.
     `memory_bytes` and `time_limit_s` replace the values of the job in the path, but not those of other steps.
     `uploads` maps the digest of an upload to the digests that replace it. Only the job's owner can use it.
@@ -200,7 +200,7 @@ async def _with_relatives(home: HomeService, job_id: int) -> Callable[[], JobTab
 def _has_same_ids(context: RequestContext, body: RerunBody) -> bool:
     """Return whether a rerun has the Slurm IDs of its first job. Raises InvalidValue for contradictory options."""
     if body.new_ids is None:
-        return body.requeue or bool(body.tasks) or (body.failed and not context.services.policy.rerun_new_ids)
+        return body.requeue or bool(body.tasks) or body.failed
     if body.new_ids and body.requeue:
         raise InvalidValue("new_ids", True, "A requeued job keeps its IDs. Omit `requeue`.")
     if not body.new_ids and not body.failed and context.job.spec.workflow:

@@ -11,18 +11,13 @@ from node.config import host_settings
 from node.config.host_settings import Gateway, HostSetting, HostVolume
 from node.volumes import quota_setting
 from node.volumes.quota_setting import VolumeQuota
+from scheduler.migrations.settings import requested_fields, without_replaced_limits
 from scheduler.model import settings
+from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import format_constraint
 from scheduler.model.settings import AnySetting, Partition, Setting
-from scheduler.model.spec.networking import ALWAYS_ISOLATED
 
 KINDS: dict[str, type[Setting]] = {**settings.KINDS, quota_setting.KIND: VolumeQuota, **host_settings.KINDS}
-ALWAYS_TRUE = {
-    ("policy", "isolate_projects"): ALWAYS_ISOLATED,
-    ("policy", "slurm_compatible"): "The Slurm commands always follow Slurm. Remove this field.",
-    ("safety", "refuse_risky"): "Risky operations always need consent. Remove this field, and pass each risk's option.",
-}
-"""The deleted switches, with the reason why they cannot be false. Scripts for release 0.10 may still set them."""
 NODE_LIST_LENGTH_MAX = 65_536
 """The length limit for a partition's constraint, which for a Slurm partition lists all its nodes."""
 
@@ -30,11 +25,12 @@ NODE_LIST_LENGTH_MAX = 65_536
 def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota | HostSetting:
     """Parse a setting from its fields. Raises InvalidValue for an invalid field."""
     known = KINDS[kind].__struct_fields__
+    try:
+        body = requested_fields(kind, body)
+    except InvalidSpec as error:
+        raise InvalidValue(error.field, error.value, error.expected) from None
     for field, given in body.items():
-        if reason := ALWAYS_TRUE.get((kind, field)):
-            if given is not True:
-                raise InvalidValue(field, given, reason)
-        elif field not in known:
+        if field not in known:
             raise InvalidValue(field, given, f"There is no such field. Valid fields: {', '.join(known)}.")
     if isinstance(body.get("constraints"), Iterable):  # The conversion below refuses other types.
         parsed = (parse_constraints(str(expression), NODE_LIST_LENGTH_MAX) for expression in body["constraints"])
@@ -48,6 +44,22 @@ def setting(kind: str, body: dict[str, Any]) -> AnySetting | VolumeQuota | HostS
     return cast("AnySetting | VolumeQuota | HostSetting", value)
 
 
+def patched(kind: str, old: dict[str, Any], changes: dict[str, Any], *, by_resource: bool = True) -> dict[str, Any]:
+    """Return a setting's fields after a change, in which None resets a field.
+
+    With `by_resource`, a change of `resources_max` keeps the limits on the resources that it does not name.
+    """
+    old = without_replaced_limits(kind, old, changes)
+    fields = old | changes
+    if isinstance(amounts := changes.get("resources_max"), dict):
+        fields["resources_max"] = _without_nulls(old.get("resources_max", {}) | amounts if by_resource else amounts)
+    return _without_nulls(fields)
+
+
+def _without_nulls(values: dict[str, Any]) -> dict[str, Any]:
+    return {name: value for name, value in values.items() if value is not None}
+
+
 def document(name: str, value: Setting) -> dict[str, Any]:
     """Convert a setting to its API document, with constraints formatted as strings."""
     kind, _, short_name = name.partition("/")
@@ -58,8 +70,7 @@ def document(name: str, value: Setting) -> dict[str, Any]:
 
 
 def fields_of(value: Setting) -> dict[str, Any]:
-    is_set = settings.later_fields(value)  # Responses omit these fields at their defaults.
-    fields = {field: getattr(value, field) for field in value.__struct_fields__ if is_set.get(field, True)}
+    fields = msgspec.structs.asdict(value)
     if isinstance(value, Partition | VolumeQuota | HostVolume | Gateway):
         fields["constraints"] = [format_constraint(constraint) for constraint in value.constraints]
     return fields

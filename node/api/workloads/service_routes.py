@@ -48,7 +48,7 @@ from scheduler.model.service import (
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.system_container import root_volume_name
 from scheduler.model.used_options import require_version
-from scheduler.services.projects import adoption_risks, project_of
+from scheduler.services.projects import project_of
 from scheduler.services.requests import replicas_after_deployment
 from scheduler.services.shared_volumes import shared_volume_risks
 from scheduler.settings.change import Change, Source, service_change
@@ -202,8 +202,6 @@ async def deploy(context: RequestContext, body: ServiceBody) -> Any:
 
     async def commit(specs: list[JobSpec]) -> ServiceView:
         caller = context.principal
-        if services.spec_of(key) is not None:
-            context.check_risks(*adoption_risks(services.show(key).service, specs[0]))
         deploy_spec = partial(
             services.deploy,
             owner,

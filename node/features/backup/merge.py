@@ -9,6 +9,7 @@ A ledger can have only a few timelines. The jobs of a larger cluster are divided
 
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import msgspec
@@ -36,6 +37,7 @@ from scheduler.core.versioned_map import version_key
 from scheduler.home.archived import KEYS_PREFIX, SPANS_ROW, Spans, extend_spans, read_spans
 from scheduler.home.job_ids import last_sequence
 from scheduler.home.usage import UsageTotals
+from scheduler.migrations.settings import read_settings
 from scheduler.model.job_id import home_number, split_job_id
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import ServiceEntry
@@ -106,8 +108,8 @@ def merge(ledgers: Sequence[Content], part: int, number: int, timeline_id: str) 
 
 def _newest_entries(ledgers: Sequence[Content], table: str) -> dict[str, tuple[Any, bytes]]:
     """Return the newest entry and its row for each key of a replicated table."""
-    kind = REPLICATED_TABLES[table]
-    entries = [(entry, rows[table][key]) for rows in ledgers for key, entry in read_table(rows, table, kind).items()]
+    read = read_settings if table == SETTINGS else partial(read_table, table=table, kind=REPLICATED_TABLES[table])
+    entries = [(entry, rows[table][key]) for rows in ledgers for key, entry in read(rows).items()]
     return {entry.name: (entry, row) for entry, row in sorted(entries, key=lambda pair: version_key(pair[0]))}
 
 

@@ -94,8 +94,8 @@ def test_sreport_shows_usage_of_accounts_and_users(
 def test_sacctmgr_sets_limits(told: list[tuple[str, str, Any]]) -> None:
     words = ["modify", "user", "where", "name=ana", "set", "fairshare=5", "grptres=cpu=16,mem=64G", "maxjobs=2"]
     assert sacctmgr.main(words) == 0
-    limits = {"cpu_milli_max": 16_000, "memory_bytes_max": 64 << 30, "running_jobs_max": 2}
-    change = {"kind": "user", "name": "ana", "fields": {"shares": 5, **limits}, "expected": {}}
+    limits = {"resources_max": {"cpu": 16, "memory": 64 << 30}, "running_jobs_max": 2}
+    change = {"kind": "user", "name": "ana", "fields": {"shares": 5, **limits}, "expected": {"resources_max": None}}
     assert told == [("PATCH", "/v1/settings", {"changes": [change]})]
 
 

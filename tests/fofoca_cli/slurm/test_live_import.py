@@ -161,8 +161,9 @@ def test_repeated_import_reports_a_retained_timeout(tmp_path: Path, grace_s, is_
 def test_dump_names_the_fields_that_it_cannot_hold():
     settings = read_dump(DUMP, NOTHING)[0]
     assert not list(omitted_from_dump(tree_of(settings)))
-    settings["account", "physics"] |= {"budget_decays": False, "tasks_max": 2}
-    assert list(omitted_from_dump(tree_of(settings))) == ["account/physics: tasks_max, budget_decays"]
+    physics = settings["account", "physics"]
+    physics |= {"budget_decays": False, "resources_max": physics.get("resources_max", {}) | {"tasks": 2}}
+    assert list(omitted_from_dump(tree_of(settings))) == ["account/physics: tasks in resources_max, budget_decays"]
 
 
 def test_node_rules_and_rules_that_apply_differently_are_listed(tmp_path: Path):

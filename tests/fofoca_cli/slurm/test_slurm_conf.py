@@ -111,7 +111,7 @@ def test_associations_import_shares_and_limits_and_report_the_rest() -> None:
     ]
     site = SlurmSite("hopper")
     add_associations(site, csv.DictReader(lines, delimiter="|"))
-    limits = {"cpu_milli_max": 48_000, "memory_bytes_max": 1 << 40, "resources_max": {"gpu": 4, "nodes": 2}}
+    limits = {"resources_max": {"cpu": 48, "memory": 1 << 40, "gpu": 4, "nodes": 2}}
     assert site.settings == [
         {"kind": "account", "name": "physics", "shares": 3, "parent": "science", **limits},
         {"kind": "association", "name": "physics:ana", "user_running_jobs_max": 20, "shares_parent": True},

@@ -20,7 +20,7 @@ NAMES = ("n1", "n2", "n3", "n4")
 
 
 def make_config(directory: Path, name: str = "n1", **ledger: object) -> AgentConfig:
-    settings = {"kind": "etcd", "etcd_urls": ["http://127.0.0.1:2379"], "stand_in_after_s": AFTER_S, **ledger}
+    settings = {"kind": "etcd", "etcd_urls": ["http://127.0.0.1:2379"], "failover_after_s": AFTER_S, **ledger}
     return from_tables({"node": {"name": name, "data_dir": str(directory)}, "ledger": settings})
 
 
@@ -128,7 +128,7 @@ async def test_takeover_error_is_retried_and_does_not_stop_node(
         nursery.cancel_scope.cancel()
 
 
-@pytest.mark.parametrize("ledger", [{"stand_in": False}, {"kind": "sqlite"}])
+@pytest.mark.parametrize("ledger", [{"failover": False}, {"kind": "sqlite"}])
 async def test_no_takeover_if_failover_is_disabled(
     tmp_path: Path, autojump_clock: MockClock, ledger: dict[str, object]
 ) -> None:
@@ -164,8 +164,8 @@ def test_failover_config_uses_home_name_and_separate_resources(tmp_path: Path) -
     assert config.cluster.seeds == ("127.0.0.1:7946",)
     assert len({config.api.port, config.gossip.port, local_config.api.port, local_config.gossip.port}) == 4
     assert config.runtime.kind == "process"
-    assert config.door.listen is None
-    assert not config.ledger.stand_in
+    assert config.gateway.listen is None
+    assert not config.ledger.failover
     assert config.ledger.kind == "etcd"
 
 

@@ -77,13 +77,10 @@ RESTRICTIONS = {
 OTHER_FIELDS = {
     # Defaults and exceptions forbid nothing.
     "rebalance_moves_per_hour",
-    "rerun_new_ids",
     "reserve_usage",
     "strict",
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "python_image", "python_index", "service_users"),
-    # These depend on other home nodes or on the calling process.
-    *("strict_resize", "inherit_sandbox"),
     # These restrict requests that create no work.
     *("freeze", "user_images_bytes_max"),
 }

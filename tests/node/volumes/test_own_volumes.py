@@ -152,7 +152,7 @@ async def test_only_accepted_requests_create_volumes(tmp_path: Path) -> None:
 async def test_dry_runs_apply_the_same_limits_as_real_requests(tmp_path: Path) -> None:
     async with home_with_volumes(tmp_path) as (home, book):
         book.merge(UserVolume("ana", f"v{number}", "n1", 1) for number in range(VOLUMES_PER_OWNER_MAX - 1))
-        await home.request(SetSetting("user/bo", User(jobs_max=1), 0.0))
+        await home.request(SetSetting("user/bo", User(submitted_jobs_max=1), 0.0))
         await home.submit("bo", SPEC)
         for request in (home.forecast, home.submit):
             with pytest.raises(Busy, match="the limit is 1000"):

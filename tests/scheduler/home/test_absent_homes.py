@@ -113,7 +113,7 @@ def test_unschedulable_job_gets_warning_at_submission():
 def test_request_above_limit_is_reported_at_submission_and_while_pending():
     home = Dispatcher()
     home.handle(SetSetting("licence/matlab", Licence(count=2), 0.0))
-    home.handle(SetSetting("user/user", User(cpu_milli_max=150), 0.0))
+    home.handle(SetSetting("user/user", User(resources_max={"cpu": 0.15}), 0.0))
     greedy = {"request": SPEC.request, "queueing": Queueing(licences={"matlab": 3})}
     explanation = "the job requests 3 matlab licences, but the cluster has only 2"
     assert home.machine.warnings("user", replace_spec(**greedy), home.now) == [explanation]
@@ -135,7 +135,7 @@ def test_full_cluster_causes_no_warning():
 def test_quota_reason_states_limit_or_excessive_request():
     home = Dispatcher()
     home.handle(SetSetting("licence/matlab", Licence(count=2), 0.0))
-    home.handle(SetSetting("user/user", User(cpu_milli_max=1000), 0.0))
+    home.handle(SetSetting("user/user", User(resources_max={"cpu": 1}), 0.0))
     for count, quota, reason in (
         (1, "user/user", "the quota of user user is exhausted (limit: 1 core)"),
         (3, "licence/matlab", "the job requests 3 matlab licences, but the cluster has only 2"),

@@ -58,7 +58,7 @@ def count_calls(home: Dispatcher, event: object) -> int:
 @pytest.mark.slow
 def test_submission_cost_is_independent_of_backlog_size(spec) -> None:
     home = Dispatcher()
-    home.handle(SetSetting("user/*", User(jobs_max=10_000), home.now))
+    home.handle(SetSetting("user/*", User(submitted_jobs_max=10_000), home.now))
     taken = []
     for count in (20, 400):
         while len(home.machine.jobs()) < count:

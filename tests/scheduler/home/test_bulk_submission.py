@@ -93,7 +93,7 @@ def test_list_exceeding_job_limit_is_rejected_entirely():
 
 def test_user_job_limit_counts_whole_list():
     machine = home()
-    machine.handle(20.0, SetSetting("user/ann", User(jobs_max=5), 20.0))
+    machine.handle(20.0, SetSetting("user/ann", User(submitted_jobs_max=5), 20.0))
     with pytest.raises(Overloaded):
         submit_list(machine, [SPEC] * 6)
     assert len(submit_list(machine, [SPEC] * 5).answer) == 5

@@ -143,7 +143,7 @@ def test_update_of_a_requeued_job_does_not_change_its_earlier_attempt(monkeypatc
 
 def test_new_leader_holds_limited_jobs_until_the_usage_of_every_home_is_known() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    request(cluster, "n1", SetSetting("user/user", User(cpu_milli_max=1000), cluster.world.hosts["n1"].unix()))
+    request(cluster, "n1", SetSetting("user/user", User(resources_max={"cpu": 1}), cluster.world.hosts["n1"].unix()))
     first = cluster.submit("n1", sized(1000, constraints=(Constraint("node", Operator.IN, ("n3",)),)))
     cluster.run(3)
     second = cluster.submit("n2", sized(1000))
@@ -160,7 +160,7 @@ def test_new_leader_holds_limited_jobs_until_the_usage_of_every_home_is_known() 
 
 def test_lost_home_without_running_tasks_holds_no_job() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    request(cluster, "n1", SetSetting("user/user", User(cpu_milli_max=1000), cluster.world.hosts["n1"].unix()))
+    request(cluster, "n1", SetSetting("user/user", User(resources_max={"cpu": 1}), cluster.world.hosts["n1"].unix()))
     cluster.world.hosts["n1"].crash()
     cluster.run(30)
     job = cluster.submit("n2", sized(1000))

@@ -26,7 +26,6 @@ from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.options import OPTIONS
 from scheduler.model.resources import Resources
 from scheduler.model.service import ServiceEntry
-from scheduler.model.settings import Policy, Safety, SettingEntry
 from scheduler.model.spec.deploy import Deploy
 from scheduler.model.spec.health import Health
 from tests.scheduler.migrations.samples import old_ledger
@@ -171,25 +170,6 @@ def test_previous_release_enforces_the_isolation_that_this_one_requests(code, tm
     stored = output_of(code[PREVIOUS], STORE, request_of(released.REPOSITORY, file))
     networking = msgspec.msgpack.decode(stored, type=JobSpec).networking
     assert (networking.isolated, networking.segments) == (True, ("shop_default",))
-
-
-@pytest.mark.parametrize(
-    ("kind", "deleted", "retained"),
-    [
-        (Policy, "isolate_projects", "strict_resize"),
-        (Policy, "slurm_compatible", "strict_resize"),
-        (Safety, "refuse_risky", "final_removal"),
-    ],
-)
-def test_setting_with_a_deleted_switch_opens(code, kind, deleted, retained):
-    script = f"""
-import sys, msgspec
-from scheduler.model.settings import Policy, Safety, SettingEntry
-value = {kind.__name__}({deleted}=True, {retained}=True)
-sys.stdout.buffer.write(msgspec.msgpack.encode(SettingEntry("kind/default", 1, 1, value)))
-"""
-    stored = output_of(code[10], script, b"")
-    assert msgspec.msgpack.decode(stored, type=SettingEntry).value == kind(**{retained: True})
 
 
 def test_job_with_an_unused_shape_opens_with_its_fixed_layout(code):

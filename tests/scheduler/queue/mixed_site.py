@@ -99,7 +99,7 @@ class MixedSite(Machines):
         self.start_all()
         defaults = {
             "ranking/default": Ranking(share_s=0),
-            "user/*": User(tasks_max=10_000),  # A job with a quota always goes through the queue.
+            "user/*": User(resources_max={"tasks": 10_000}),  # A job with a quota always goes through the queue.
             "licence/solver": Licence(count=6),
             **{f"partition/{side}": Partition(constraints=on_nodes(*names)) for side, names in NODES.items()},
         }

@@ -23,10 +23,10 @@ def states(cluster: Cluster, *jobs: int) -> list[State]:
 
 def test_gang_respects_user_cpu_limit() -> None:
     cluster = Cluster(run_mean_s=1e6)
-    set_setting(cluster, "user/user", User(cpu_milli_max=2 * SPEC.request.cpu_milli))
+    set_setting(cluster, "user/user", User(resources_max={"cpu": 2 * SPEC.request.cpu_milli / 1000}))
     gang = cluster.submit("n1", replace(SPEC, gang=Gang(nodes=3)))
     assert states(cluster, gang) == [State.PENDING]
-    set_setting(cluster, "user/user", User(cpu_milli_max=3 * SPEC.request.cpu_milli))
+    set_setting(cluster, "user/user", User(resources_max={"cpu": 3 * SPEC.request.cpu_milli / 1000}))
     assert states(cluster, gang) == [State.RUNNING]
 
 

@@ -137,18 +137,18 @@ def test_invalid_component_is_rejected(component: GangComponent) -> None:
 
 
 def test_limit_counts_the_sum_of_the_components() -> None:
-    cluster = MixedCluster({"user/user": User(cpu_milli_max=8000)})
+    cluster = MixedCluster({"user/user": User(resources_max={"cpu": 8})})
     job = cluster.submit("n1", MIXED)
     assert not cluster.running(job)
-    cluster.set({"user/user": User(cpu_milli_max=9000)})
+    cluster.set({"user/user": User(resources_max={"cpu": 9})})
     assert cluster.running(job)
 
 
 def test_exclusive_jobs_count_whole_nodes_and_avoid_those_above_the_limit() -> None:
-    cluster = MixedCluster({"user/user": User(cpu_milli_max=3000)})
+    cluster = MixedCluster({"user/user": User(resources_max={"cpu": 3})})
     first, second = (cluster.submit("n1", EXCLUSIVE) for _ in range(2))
     assert (list(cluster.running(first)), cluster.running(second)) == (["n3"], {})
-    cluster.set({"user/user": User(cpu_milli_max=5000)})
+    cluster.set({"user/user": User(resources_max={"cpu": 5})})
     assert cluster.running(second)
     assert not cluster.running(cluster.submit("n1", TASK))
 

@@ -31,8 +31,8 @@ from tests.scheduler.queue.rule_cluster import LAB, SHAPES, TASK, RuleCluster, q
 
 WHOLE_CLUSTER = replace(TASK, request=Resources(1000, 64 * MIB), gang=Gang(nodes=3))
 LIMITS: dict[str, dict[str, AnySetting]] = {
-    "user cores": {"user/user": User(cpu_milli_max=1000)},
-    "parent account": {"account/top": Account(tasks_max=2), **LAB, "account/lab": Account(parent="top")},
+    "user cores": {"user/user": User(resources_max={"cpu": 1})},
+    "parent account": {"account/top": Account(resources_max={"tasks": 2}), **LAB, "account/lab": Account(parent="top")},
     "association jobs": {**LAB, "association/lab:user": Association(running_jobs_max=1)},
     "qos memory": {"qos/normal": Qos(resources_max={"memory": 128 * MIB})},
     "gpus": {**LAB, "account/lab": Account(resources_max={"gpu": 2})},

@@ -40,10 +40,10 @@ def test_same_service_name_is_separate_per_project():
     assert name_to_deploy(known.get, "db", BLOG) == "db"
 
 
-def test_project_adopts_service_deployed_by_earlier_release():
+def test_project_keeps_its_service_with_a_short_name_and_adopts_no_other():
     known = make_services(db=BLOG)
     newer = replace(BLOG, image="postgres:16", env=(*BLOG.env, ("TZ", "UTC")))
-    assert name_to_deploy(known.get, "db", in_project("blog", newer)) == "db"
+    assert name_to_deploy(known.get, "db", in_project("blog", BLOG)) == "blog-db"
     assert name_to_deploy(known.get, "db", in_project("shop", SHOP)) == "shop-db"
     marked = make_services(db=in_project("blog", BLOG))
     assert name_to_deploy(marked.get, "db", in_project("shop", BLOG)) == "shop-db"

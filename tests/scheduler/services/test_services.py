@@ -335,7 +335,7 @@ def test_limit_on_unfinished_jobs_bounds_the_replicas():
 
 
 @pytest.mark.parametrize(
-    "limit", [User(submitted_jobs_max=2), User(jobs_max=2), User(running_jobs_max=2), User(tasks_max=2)]
+    "limit", [User(submitted_jobs_max=2), User(running_jobs_max=2), User(resources_max={"tasks": 2})]
 )
 def test_rolling_update_completes_at_a_limit(limit):
     cluster = ServiceCluster()

@@ -96,7 +96,7 @@ def test_usage_rows_without_new_features_keep_their_format() -> None:
 
 
 def test_running_job_cannot_grow_beyond_its_limit() -> None:
-    cluster = RuleCluster({"user/user": User(cpu_milli_max=600)})
+    cluster = RuleCluster({"user/user": User(resources_max={"cpu": 0.6})})
     job = cluster.submit("n1", TASK)
     cluster.run(1)
     larger = replace(cluster.agent("n1").spec(job), request=Resources(700, TASK.request.memory_bytes))
@@ -133,7 +133,7 @@ def test_invalid_setting_is_rejected(name: str, value: AnySetting | None, messag
 
 
 def test_cost_of_a_released_quota_does_not_depend_on_the_blocked_jobs(monkeypatch: pytest.MonkeyPatch) -> None:
-    cluster = RuleCluster({"user/user": User(tasks_max=1)})
+    cluster = RuleCluster({"user/user": User(resources_max={"tasks": 1})})
     first, second, *_ = (cluster.submit("n2", TASK) for _ in range(100))
     checks: list[object] = []
     headroom = QuotaTracker.headroom

@@ -35,7 +35,7 @@ def entry(name: str, version: int, author: int, number: int | None) -> SettingEn
     # An author never writes the same version twice, so the version and the author determine the value.
     value: AnySetting | None = None
     if number is not None:
-        value = Licence(count=number) if name.startswith("licence") else User(tasks_max=number)
+        value = Licence(count=number) if name.startswith("licence") else User(resources_max={"tasks": number})
     return SettingEntry(name, version, author, value, NOW + 100 if value is None else 0.0)
 
 
@@ -91,7 +91,7 @@ def test_older_copy_does_not_resurrect_deleted_setting() -> None:
         ("licence/*", Licence(count=1), "name"),
         ("licence/a", Licence(count=-1), "count"),
         ("account/a", Account(shares=0), "shares"),
-        ("user/a", User(tasks_max=-1), "tasks_max"),
+        ("user/a", User(resources_max={"tasks": -1}), "resources_max.tasks"),
         ("partition/a", Partition(time_limit_max_s=5, time_limit_default_s=9), "time_limit_default_s"),
         ("reservation/a", Reservation(nodes=("n1",), start_unix_s=5, end_unix_s=4, users=("a",)), "end_unix_s"),
         ("reservation/a", Reservation(nodes=("n1",), start_unix_s=5, end_unix_s=9), "users"),
@@ -131,7 +131,7 @@ def test_change_reaches_offline_node_and_survives_restarts() -> None:
     cluster.world.hosts["n3"].crash()
     cluster.run(5)
     set_setting(cluster, "n1", "licence/matlab", Licence(count=2))
-    set_setting(cluster, "n2", "user/ana", User(tasks_max=3))
+    set_setting(cluster, "n2", "user/ana", User(resources_max={"tasks": 3}))
     cluster.world.hosts["n3"].start()
     cluster.run(10)
     for _ in range(2):
@@ -192,7 +192,7 @@ def test_unknown_licence_is_rejected_and_higher_count_starts_more_tasks() -> Non
 @pytest.mark.parametrize("name", ["user/user", "user/*"])
 def test_user_task_limit_applies_across_homes(name: str) -> None:
     cluster = Cluster(run_mean_s=20.0)
-    set_setting(cluster, "n2", name, User(tasks_max=2))
+    set_setting(cluster, "n2", name, User(resources_max={"tasks": 2}))
     jobs = [cluster.submit(f"n{home}", queued(3)) for home in (1, 2, 3)]
     for _ in range(60):
         cluster.run(0.5)
@@ -202,7 +202,7 @@ def test_user_task_limit_applies_across_homes(name: str) -> None:
 
 def test_user_limit_survives_leader_failure() -> None:
     cluster = Cluster(nodes=4, run_mean_s=5000.0)
-    set_setting(cluster, "n2", "user/user", User(cpu_milli_max=750))
+    set_setting(cluster, "n2", "user/user", User(resources_max={"cpu": 0.75}))
     job = cluster.submit("n3", queued(9))
     cluster.run(5)
     assert running(cluster, job) == 3

@@ -141,13 +141,54 @@ def test_resize_counts_the_jobs_of_all_home_nodes(shell: Shell) -> None:
     for home in ("n1", "n2"):
         job = int(ana.at(home).output("fofoca submit --cpu 1 --image busybox -- sleep 600"))
         shell.wait_for_task(job, "running")
-    assert "user ana is limited to 2.5" in ana.ok("job", "update", job, "--cpu", 2).err
-
-    shell.ok("settings", "set", "policy/default", "strict_resize=true")
-    ana.ok("job", "update", job, "--cpu", 1)
     shell.advance(5)
     refused = ana("job", "update", job, "--cpu", 2)
     assert refused.code
     assert "user ana is limited to 2.5" in refused.err
     assert "limited" not in ana.ok("job", "update", job, "--cpu", 1.5).err
     shell.ok("job", "update", job, "--cpu", 2)
+
+
+def limits_of(shell: Shell, name: str) -> tuple[dict[str, float], int | None]:
+    (setting,) = shell.ok("settings", "show", name, "--json").json
+    return setting["resources_max"], setting["submitted_jobs_max"]
+
+
+@with_shell
+def test_every_spelling_changes_the_same_limit_and_keeps_the_others(shell: Shell, tmp_path) -> None:
+    shell.start_cluster([HostSpec(cpus=4)] * 2)
+    (tmp_path / "dump").write_text("Account - 'lab':GrpTRES=cpu=3\n")
+    change = "fofoca settings set account/lab"
+    for command, amounts, jobs in (
+        (f"{change} cpu_max=1.5 tasks_max=4 jobs_max=5", {"cpu": 1.5, "tasks": 4}, 5),
+        (f"{change} resources_max=gpu=0", {"cpu": 1.5, "tasks": 4, "gpu": 0}, 5),
+        (f"{change} cpu_max=8 jobs_max=9 resources_max=gpu=", {"cpu": 8, "tasks": 4}, 9),
+        ("sacctmgr -i modify account lab set GrpCPUs=-1 GrpMem=1", {"memory": 1 << 20, "tasks": 4}, 9),
+        (f"sacctmgr -i load {tmp_path / 'dump'}", {"cpu": 3, "memory": 1 << 20, "tasks": 4}, 9),
+        (f"{change} memory_max= jobs_max=", {"cpu": 3, "tasks": 4}, None),
+    ):
+        shell.at("n2").output(command)
+        assert limits_of(shell, "account/lab") == (amounts, jobs), command
+    assert shell.output("sacctmgr -nP show assoc account=lab format=GrpTRES") == "cpu=3"
+    assert "resources_max=cpu= for no limit" in shell.run(f"{change} cpu_max=0").err
+    for fields in ("jobs_max=-1", "tasks_max=many", "job_resources_max=tasks=1"):
+        assert "is not valid" in shell.run(f"{change} {fields}").err
+    shell.output(f"{change} resources_max=")
+    assert limits_of(shell, "account/lab") == ({}, None)
+
+
+@with_shell
+def test_zeros_in_an_export_of_the_previous_release_limit_nothing(shell: Shell, tmp_path) -> None:
+    shell.start_cluster([HostSpec(cpus=4)])
+    fields = '"tasks_max": 0, "cpu_milli_max": 0, "memory_bytes_max": 1024, "jobs_max": 0, "resources_max": {"cpu": 8}'
+    (tmp_path / "old.json").write_text(f'[{{"kind": "user", "name": "ana", {fields}}}]')
+    shell.ok("settings", "load", tmp_path / "old.json")
+    assert limits_of(shell, "user/ana") == ({"cpu": 8, "memory": 1024}, None)
+
+
+@with_shell
+def test_jobs_max_counts_the_jobs_of_all_home_nodes(shell: Shell) -> None:
+    ana = start(shell, "jobs_max=1")
+    ana.at("n1").output(f"{SBATCH} --hold")
+    shell.advance(5)
+    assert ana.at("n2").run(f"{SBATCH} --hold").code

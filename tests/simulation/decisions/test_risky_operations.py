@@ -94,18 +94,6 @@ def test_project_asks_once_before_it_deploys_anything(shell: Shell) -> None:
 
 
 @with_shell
-def test_project_that_takes_over_a_service(shell: Shell) -> None:
-    shell.start_cluster(HOSTS)
-
-    def is_adopted() -> bool:
-        return shell.ok("service", "show", "alone", "--json").json["project"] == "other"
-
-    words = "service", "deploy", "alone", "--image", "busybox", "--replicas", "0"
-    shell.ok(*words, "--", "true")
-    check_all_modes(shell, *words, "--project", "other", "--", "true", danger="takes it over", has_effect=is_adopted)
-
-
-@with_shell
 def test_setting_that_strands_a_service_names_it(shell: Shell) -> None:
     shell.start_cluster(HOSTS)
     shell.ok(*deploy("stranded", "stranded"))

@@ -188,12 +188,12 @@ def test_rule_can_refuse_an_update_of_any_field(shell: Shell, rules) -> None:
 
 
 @with_shell
-def test_renaming_a_script_is_refused_only_for_its_name(shell: Shell, rules) -> None:
+def test_rule_decides_every_update_and_sees_the_new_name_of_a_script(shell: Shell, rules) -> None:
     start(shell)
     ana = shell.login("ana")
     rename = f"scontrol update jobid={int(ana.output('sbatch --parsable --hold --wrap true'))} Name="
     rules.append(lambda job: job.refuse("Reserved name." if job.name == "backup" else "No resizing."))
-    assert ana.run(f"{rename}renamed").code == 0
+    assert "No resizing." in ana.run(f"{rename}renamed").err
     assert "Reserved name." in ana.run(f"{rename}backup").err
 
 

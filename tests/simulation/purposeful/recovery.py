@@ -15,7 +15,7 @@ def recovery(script: Script) -> None:
     small = script.small
     medium = script.medium
     large = script.large
-    script.set("user/bob", cpu_milli_max=200)
+    script.set("user/bob", resources_max={"cpu": 0.2})
     script.set("user/ivo", minutes_max={"cpu": 0.25}, budget_decays=False)
     script.set("licence/solver", count=2)
     script.set("partition/tiny", constraints=[f"node={small}"])

@@ -7,13 +7,16 @@ from tests.simulation.workload.plan import ADMIN
 
 MIB = 1 << 20
 LIMITS: dict[str, tuple[dict[str, dict[str, Any]], dict[str, Any]]] = {
-    "cores": ({"user/cores": {"cpu_milli_max": 250}}, {}),
-    "memory": ({"user/memory": {"memory_bytes_max": 512 * MIB}}, {}),
-    "tasks": ({"user/tasks": {"tasks_max": 2}}, {}),
+    "cores": ({"user/cores": {"resources_max": {"cpu": 0.25}}}, {}),
+    "memory": ({"user/memory": {"resources_max": {"memory": 512 * MIB}}}, {}),
+    "tasks": ({"user/tasks": {"resources_max": {"tasks": 2}}}, {}),
     "anyone": ({}, {"cores": 0.3}),
     "licensed": ({"licence/solver": {"count": 5}}, {"licences": {"solver": 2}}),
-    "group": ({"account/group": {"cpu_milli_max": 200}}, {"account": "group"}),
-    "child": ({"account/top": {"tasks_max": 2}, "account/child": {"parent": "top"}}, {"account": "child"}),
+    "group": ({"account/group": {"resources_max": {"cpu": 0.2}}}, {"account": "group"}),
+    "child": (
+        {"account/top": {"resources_max": {"tasks": 2}}, "account/child": {"parent": "top"}},
+        {"account": "child"},
+    ),
     "member": ({"account/club": {}, "association/club:member": {"running_jobs_max": 1}}, {"account": "club"}),
     "gpus": ({"account/gpus": {"resources_max": {"gpu": 2}}}, {"account": "gpus", "extra": {"gpu": 1}}),
     "heir": ({"account/old": {"user_running_jobs_max": 1}, "account/new": {"parent": "old"}}, {"account": "new"}),
@@ -55,7 +58,7 @@ def limits(script: Script) -> None:
         for name, fields in LIMITS[user][0].items():
             script.set(name, **fields)
     script.allow_qos(*(LIMITS[user][1]["qos"] for user in users if "qos" in LIMITS[user][1]))
-    script.set("user/*", account="staff", cpu_milli_max=700)
+    script.set("user/*", account="staff", resources_max={"cpu": 0.7})
     script.copy_image()
     last_jobs = []
     for user in script.shuffled(users):
@@ -227,11 +230,11 @@ def access(script: Script) -> None:
     script.add_partitions()
     _foreign_requests(script)
     _partition_rules(script)
-    for user, field, second_home in (("eve", "jobs_max", "n2"), ("ivo", "submitted_jobs_max", "n3")):
-        script.set(f"user/{user}", **{field: 1})
+    for user, second_home in (("eve", "n2"), ("ivo", "n3")):
+        script.set(f"user/{user}", submitted_jobs_max=1)
         script.submit("exit 0", user=user, home="n2", hold=True)
         script.sleep(2)
-        script.submit("exit 0", user=user, home=second_home, forbidden=f"{field} is reached")
+        script.submit("exit 0", user=user, home=second_home, forbidden="submitted_jobs_max is reached")
     script.send("POST /v1/users/{name}/suspend", "joy", user=ADMIN)
     script.set("policy/default", bursting=False, nesting="operators")
     script.sleep(1)

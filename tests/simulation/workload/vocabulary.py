@@ -92,7 +92,7 @@ _GROUPS = {
     "spread prefer_spread": ("node", "rack"),
     "within prefer_within": ("rack",),
     "network": ("none", "none", "shared", "auto"),
-    "cpu_milli cpu_milli_max": (100, 500, 1000, 2000, 4000),
+    "cpu_milli": (100, 500, 1000, 2000, 4000),
     "limit.cpu_milli": (4000,),
     "limit.memory_bytes size_bytes_max user_images_bytes_max": (4 * GIB,),
     "priority nice": (-5, 1, 5),
