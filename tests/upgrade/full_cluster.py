@@ -25,13 +25,14 @@ from fofoca.transport.agents import Agents
 from node.api.workloads.service_routes import ServiceBody
 from node.base.errors import ApiProblem
 from node.ledger.protocol import Content
-from scheduler.core.records import SERVICES, SETTINGS, read_jobs, read_table
+from scheduler.core.records import SERVICES, read_jobs, read_table
+from scheduler.migrations.settings import read_settings
 from scheduler.model.cluster_version import CURRENT, VersionTooLow
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.options import OPTIONS, SERVICE_OPTIONS
 from scheduler.model.service import ServiceEntry
 from scheduler.model.setting_checks import check_setting
-from scheduler.model.settings import FIELD_VERSIONS, KINDS, SettingEntry
+from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from scheduler.model.used_options import used_options
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.simulation.workload import vocabulary
@@ -293,7 +294,7 @@ def unused_features(rows: Content, version: int = CURRENT) -> set[str]:
     unused = {row.field for row in (*OPTIONS, *SERVICE_OPTIONS) if row.since <= version} - EXEMPT_OPTIONS.keys()
     unused -= {row.field for spec in specs for row in used_options(spec)}
     unused |= {f"{name}:{field}" for name, kind in KINDS.items() for field in _setting_fields(kind, version)}
-    for name, setting in read_table(rows, SETTINGS, SettingEntry).items():
+    for name, setting in read_settings(rows).items():
         kind_name = name.partition("/")[0]
         unused -= {f"{kind_name}:{field}" for field in msgspec.to_builtins(setting.value)}
     return unused - {"power:enabled"}

@@ -5,14 +5,12 @@ import sys
 from collections import Counter
 from pathlib import Path
 
-from node.api.schema.setting_fields import ALWAYS_TRUE
 from node.base.errors import ApiProblem
-from scheduler.model.cluster_version import CURRENT
-from scheduler.model.settings import FIELD_VERSIONS, KINDS
 from tests.end_to_end import gateway_client
 from tests.end_to_end.command_line import CommandLine, eventually
 from tests.upgrade import released
 from tests.upgrade.mixed_lab import MixedLab, settled
+from tests.upgrade.settings_documents import in_current_form
 
 SMALL = ("--image", "busybox", "--cpu", "20m", "--memory", "16M")
 SLEEP = {"image": "busybox", "argv": ["sleep", "100000"], "cpu_milli": 20, "memory_bytes": 16 << 20}
@@ -51,14 +49,6 @@ secrets: {open: {file: ./word}, shared: {file: ./word}, stored: {external: true}
 """
 """A project with the options that release 0.4 stored in labels, variables and constraints."""
 INSPECT_DB = "cd /run/secrets; stat -c '%a %g' open shared; cat stored; grep -c database /etc/hosts"
-
-
-def _without_new_fields(setting: dict[str, object]) -> dict[str, object]:
-    """Remove the fields that only upgraded nodes report, and those that they have retired."""
-    for _, retired in ALWAYS_TRUE:
-        setting.pop(retired, None)
-    kind = KINDS[str(setting["kind"])]
-    return {field: value for field, value in setting.items() if FIELD_VERSIONS.get((kind, field)) != CURRENT}
 
 
 class Objects:
@@ -220,7 +210,7 @@ class Objects:
         def rows(client, kind, *fields):
             return sorted([document[field] for field in fields] for document in client.get(f"/v1/{kind}").json())
 
-        settings = [_without_new_fields(setting) for setting in admin.get("/v1/settings").json()]
+        settings = [in_current_form(setting) for setting in admin.get("/v1/settings").json()]
         seen = {"settings": settings, "images": rows(admin, "images", "name", "tag", "digest")}
         if self._age >= 1:
             seen["services"] = rows(ana, "services", "name", "version", "replicas", *["address"] * (self._age >= 2))

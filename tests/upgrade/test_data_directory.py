@@ -21,6 +21,7 @@ from tests.end_to_end.agents import START_TIMEOUT_S, AgentProcess, Agents
 from tests.end_to_end.command_line import FOFOCA, eventually
 from tests.node.ledger.etcd_stores import ETCD, RealEtcd
 from tests.upgrade import released
+from tests.upgrade.settings_documents import in_current_form
 
 pytestmark = [pytest.mark.slow]
 
@@ -109,6 +110,7 @@ def collect_responses(agent: AgentProcess, jobs: dict[str, int]) -> dict[str, An
     """Return all API responses for these jobs that must be the same after an upgrade."""
     responses = {path: agent.get(path) for path in (*API_PATHS, *(f"/v1/jobs/{job}" for job in jobs.values()))}
     responses["/v1/jobs"] = [job for job in responses["/v1/jobs"] if job["id"] in jobs.values()]
+    responses["/v1/settings"] = list(map(in_current_form, responses["/v1/settings"]))
     for name in ("succeeded", "failed"):
         request = urllib.request.Request(f"{agent.url}/v1/jobs/{jobs[name]}/logs")
         request.add_header("authorization", f"Bearer {agent.token}")

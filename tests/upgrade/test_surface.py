@@ -17,7 +17,9 @@ from typing import Any
 import pytest
 
 from node.config.agent import all_sections
+from node.config.migrations import EARLIER_NAMES
 from tests.upgrade import released
+from tests.upgrade.settings_documents import DELETED_SWITCHES
 from tests.upgrade.surface import accepts
 
 Surface = dict[str, dict[str, Any]]
@@ -79,7 +81,11 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
 def test_every_released_name_exists_and_accepts_same_input(before: Surface, now: Surface) -> None:
     assert len(before) > 1000
     removed = {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
-    removed |= {"written safety.refuse_risky", "written policy.isolate_projects"}  # They still accept true.
+    # These are converted when they are read.
+    limits = ("cpu_milli_max", "memory_bytes_max", "tasks_max", "jobs_max")
+    removed |= {f"written {kind}.{field}" for kind in ("user", "account") for field in limits}
+    removed |= {f"written {kind}.{field}" for kind in ("policy", "safety") for field in DELETED_SWITCHES}
+    removed |= {name for name in before if name.startswith(("setting door.", "setting ledger.stand_in"))}
     removed |= {
         name for name in before if name.endswith((".slurm_compatible", ".unused_shape")) or "UnusedShape" in name
     }
@@ -104,6 +110,7 @@ def test_released_configuration_values_are_still_valid(before: Surface) -> None:
     for name, facts in before.items():
         if name.startswith("setting "):
             section, _, field = name.removeprefix("setting ").partition(".")
+            section, field = EARLIER_NAMES.get(section, section), EARLIER_NAMES.get(field, field)
             for value in facts["sound"]:
                 refused += [] if accepts(sections[section], {field: value}) else [f"{name} = {value}"]
     assert refused == []

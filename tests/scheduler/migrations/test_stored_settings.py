@@ -16,7 +16,8 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ClusterVersionChanged, ObjectsStored, SetSetting
 from scheduler.model.settings import RESOURCES_MAX, Account, Policy, Qos, Safety, SettingEntry, User
-from sim.planning.live_snapshot import decode_page
+from sim.planning.live_snapshot import decode_page, parse_live
+from tests.scheduler.cluster import Cluster
 
 GIB = 1 << 30
 HEX_ROWS = {
@@ -142,6 +143,9 @@ def test_checks_backups_and_snapshots_read_the_rows() -> None:
     ignored: set[str] = set()
     page = decode_page(json.dumps({"node": "n1", "unix_s": 1, "settings": settings}).encode(), ignored)
     assert (dict(page.settings), ignored) == (VALUES, set())
+    node = msgspec.to_builtins(Cluster(nodes=1).agent("n1").snapshot(0, 1, 5.0)) | {"settings": settings}
+    live = parse_live(json.dumps({"taken_unix_s": 1, "states": {}, "nodes": [node]}), "file")
+    assert dict(live.nodes[0].settings) == VALUES
 
 
 @pytest.mark.parametrize("fields", [{"cpu_milli_max": "many"}, {"jobs_max": 1, "unknown": 1}, {"unknown": 1}])

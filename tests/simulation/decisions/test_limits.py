@@ -2,6 +2,7 @@
 
 import pytest
 
+from node.driver.cluster_limits import ClusterLimits
 from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -192,3 +193,17 @@ def test_jobs_max_counts_the_jobs_of_all_home_nodes(shell: Shell) -> None:
     ana.at("n1").output(f"{SBATCH} --hold")
     shell.advance(5)
     assert ana.at("n2").run(f"{SBATCH} --hold").code
+
+
+@with_shell
+def test_only_a_growing_job_needs_the_queue_leader(shell: Shell, monkeypatch) -> None:
+    ana = start(shell, "resources_max=cpu=3")
+    job = int(ana.output("fofoca submit --cpu 1 --image busybox -- sleep 600"))
+    shell.wait_for_task(job, "running")
+
+    async def no_response(*_) -> None:
+        pass
+
+    monkeypatch.setattr(ClusterLimits, "_headroom_at_leader", no_response)
+    assert "the queue leader, which checks limits, is unreachable" in ana("job", "update", job, "--cpu", 2).err
+    ana.ok("job", "update", job, "--cpu", 0.5)
