@@ -22,7 +22,7 @@ from cluster.gossip.config import PROTOCOL_MIN
 from node.agent.actions import ActionHandlers
 from node.agent.containers import NodeContainers
 from node.agent.data_directory import DataDirectory
-from node.agent.earlier_formats import import_earlier_files
+from node.agent.earlier_formats import convert_files, import_earlier_files
 from node.agent.edges import Edges
 from node.agent.image_prefetch import ImagePrefetcher
 from node.agent.network import agent_ports, open_configured, settings_of
@@ -196,6 +196,7 @@ class Assembly:
 
         `local_etcd` is None for a failover agent.
         """
+        await trio.to_thread.run_sync(convert_files, self._directory.root)
         policy = read_policy(self._config.limits, self._directory.root)
         resources = self._config.resources
         devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)

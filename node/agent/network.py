@@ -10,7 +10,6 @@ from pathlib import Path
 import trio
 
 from node.agent import dns
-from node.agent.services import read_saved_instances
 from node.base import lab_hints, logs
 from node.base.errors import InvalidConfig
 from node.config.addresses import split_address
@@ -194,7 +193,7 @@ async def join_cluster(
 
     Call the returned function before a planned stop. It prepares the connections and names of all running containers.
     """
-    machine.retain_instances(await trio.to_thread.run_sync(read_saved_instances, network, config.data_dir))
+    machine.retain_instances(await trio.to_thread.run_sync(known_cluster.read_instances, network.directory))
     for attachment in [*network.attachments().values()]:
         spec = machine.local_spec(AllocationId.parse(attachment.containers[0]))
         if spec is None:

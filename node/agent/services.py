@@ -4,10 +4,8 @@ from collections.abc import Iterable, Mapping
 from math import inf
 from pathlib import Path
 
-import msgspec
 import trio
 
-from node.agent import dns
 from node.agent.dead_connections import DeadConnections
 from node.agent.separation import Separation
 from node.base import logs
@@ -17,7 +15,6 @@ from node.driver.service_control import ServiceControl
 from node.network import known_cluster
 from node.network.bridges import NetworkError
 from node.network.container_network import ContainerNetwork
-from node.network.dns.snapshot import read_snapshot
 from node.network.listening_ports import listening_ports
 from node.network.pools import PortKey
 from node.network.services.loopback_ports import LoopbackPorts
@@ -26,32 +23,12 @@ from node.network.services.service_ports import Routes, loopback_ports, routes_o
 from node.network.services.udp_flows import PROBE_INTERVAL_S, backends_of_instances
 from scheduler.model.events import PinServiceAddress
 from scheduler.model.messages import NodeInstances
-from scheduler.model.service import Instance, service_key
+from scheduler.model.service import Instance
 
 DEBOUNCE_S = 0.02
 RETRY_S = 1.0
 
 log = logs.get("services")
-
-
-def read_saved_instances(network: ContainerNetwork, root: Path) -> list[tuple[str, NodeInstances]]:
-    """Return the announcements that the previous agent had. `root` is the data directory. This call blocks."""
-    announcements = known_cluster.read_instances(network.directory)
-    if announcements is not None:
-        return announcements
-    try:
-        snapshot = read_snapshot(root / dns.DIRECTORY)  # Release 0.7 saved instances only there.
-    except (OSError, msgspec.DecodeError) as error:
-        log.debug("found no saved service instances", why=str(error))
-        return []
-    announcements = []
-    for name, by_owner in snapshot.services.items():
-        for owner, served in by_owner.items():
-            for node in dict(served):
-                instances = tuple(instance for host, instance in served if host == node)
-                announcement = NodeInstances(service_key(owner, name), boot_epoch=0, sequence=0, instances=instances)
-                announcements.append((node, announcement))
-    return announcements
 
 
 class NodeServices:

@@ -440,8 +440,6 @@ class ImageStore:
     def _load(self) -> None:
         self._directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         disk_layout.clear_incoming(self._incoming)
-        for path in self._directory.glob("pulls/sha256-*"):  # Releases up to 0.8 stored blobs for each image.
-            shutil.rmtree(path, ignore_errors=True)
         for path in self._directory.iterdir():
             metadata = disk_layout.read_metadata(path)
             if metadata is not None:

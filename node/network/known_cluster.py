@@ -112,9 +112,9 @@ def write_statuses(directory: Path, statuses: dict[str, NetworkStatus]) -> None:
     write_durably(directory / STATUSES_FILE, msgspec.json.encode(statuses))
 
 
-def read_instances(directory: Path) -> list[tuple[str, NodeInstances]] | None:
-    """Load the nodes' last announcements, or return None if none were saved."""
-    return _load(directory / INSTANCES_FILE, list[tuple[str, NodeInstances]])
+def read_instances(directory: Path) -> list[tuple[str, NodeInstances]]:
+    """Load the nodes' last announcements."""
+    return _load(directory / INSTANCES_FILE, list[tuple[str, NodeInstances]]) or []
 
 
 def write_instances(directory: Path, announcements: list[tuple[str, NodeInstances]]) -> None:

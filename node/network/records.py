@@ -26,8 +26,6 @@ from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.task import AllocationId
 
 QUARANTINE_PREFIX = "rest-"
-DELETED_PREFIX = "gone-"
-"""The prefix of the records that release 0.5 was about to delete."""
 
 log = logs.get("network")
 
@@ -191,7 +189,7 @@ class AttachmentRecords:
                 yield path, path.stat().st_mtime + QUARANTINE_S
 
     def _read(self) -> Iterator[tuple[str, Attachment]]:
-        for path in (*self._directory.glob("*.tmp"), *self._directory.glob(f"{DELETED_PREFIX}*")):
+        for path in self._directory.glob("*.tmp"):
             path.unlink()  # left over from a crash
         for path, until_s in self._markers():
             if until_s <= time.time():

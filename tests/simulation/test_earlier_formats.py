@@ -15,7 +15,6 @@ from node.store.cache_file import read_records, write_records
 from scheduler.core.records import JOBS, META, SERVICES
 from scheduler.migrations.rows import FORMAT_ROW
 from scheduler.model.actions import Delete, Put
-from scheduler.model.cluster_version import PREVIOUS
 from scheduler.model.service import ServiceEntry
 from tests.scheduler.migrations.samples import stored
 from tests.simulation.cluster import IMAGE, HostSpec, simulated
@@ -61,28 +60,12 @@ async def test_old_rows_and_objects_are_rewritten_and_the_format_is_recorded(clu
     await cluster.start([HostSpec()])
     host = cluster.hosts["n1"]
     await while_stopped(host, plant_old_data)
-    assert (await call(cluster, "n1", "GET", "jobs/4001"))["cancelled_by"] == "olga"
+    assert [job.get("cancelled_by") for job in await call(cluster, "n1", "GET", "jobs?ids=4001")] == ["olga"]
 
     rows, objects = await while_stopped(host, read_data, restart=False)
     assert rows[META][FORMAT_ROW.key] == FORMAT_ROW.value
-    assert b"canceller" in rows[JOBS]["4001"]
     for row in (rows[SERVICES]["ana/web"], objects["services/ana/web"]):
         assert msgspec.msgpack.decode(row, type=ServiceEntry).value.versions[0].spec.project == "shop"
-
-
-@simulated
-async def test_ledger_is_not_rewritten_while_a_rollback_is_possible(cluster):
-    def plant_and_hold(directory):
-        plant_old_data(directory)
-        (directory.root / "cluster-version").write_text(f"{PREVIOUS}\n")
-
-    await cluster.start([HostSpec()])
-    host = cluster.hosts["n1"]
-    await while_stopped(host, plant_and_hold)
-    assert (await call(cluster, "n1", "GET", "jobs/4001"))["cancelled_by"] == "olga"
-    rows, _ = await while_stopped(host, read_data, restart=False)
-    assert FORMAT_ROW.key not in rows[META]
-    assert rows[JOBS]["4001"] == stored("0.4 job cancelled by a user")
 
 
 @pytest.mark.parametrize("ha", [False, True])

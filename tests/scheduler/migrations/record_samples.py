@@ -21,7 +21,23 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import *
 JOB = JobSpec(name="job", argv=("true",), request=Resources(100, 1 << 24))
 """
-RELEASE_4 = """
+RELEASE_1 = """
+import pathlib, sys, tempfile
+from msgspec.msgpack import encode
+from node import output
+
+class ExitedContainer:
+    def read_log(self, name, stream, offset, bytes_max):
+        first, data = (0, b"a\\nb\\n") if stream == "stdout" else (500, b"end")
+        return output.LogChunk(max(offset, first), data[max(0, offset - first):], first + len(data))
+
+with tempfile.TemporaryDirectory() as directory:
+    output.OutputStore(pathlib.Path(directory), 10, 1 << 20).adopt(ExitedContainer(), "1.0.1")
+    samples = {path.suffix[1:]: path.read_bytes() for path in pathlib.Path(directory).iterdir()}
+"""
+RELEASE_4 = (
+    PRELUDE
+    + """
 from node.api.workloads.service_routes import ServiceBody, job_spec
 from node.containers.volumes.implied import with_root_volume
 from scheduler.core.records import AllocationRecord
@@ -52,7 +68,20 @@ samples = {
 }
 samples = {name: encode(value) for name, value in samples.items()}
 """
-RELEASE_8 = """
+)
+RELEASE_7 = (
+    PRELUDE
+    + """
+from node.network.dns.snapshot import Snapshot
+from scheduler.model.service import Instance, InstanceState
+
+instance = Instance(AllocationId(1001, 0, 1), "n1", 1, 1, InstanceState.READY, ("10.77.2.2",))
+samples = {"names": encode(Snapshot(node="n1", routed=True, bridges=[], services={"web": {"ana": [("n2", instance)]}}))}
+"""
+)
+RELEASE_8 = (
+    PRELUDE
+    + """
 from node.api.schema.job_schema import JobBody, job_spec
 from node.history import segment_file
 from node.slurm.options.request import Submission, job_body
@@ -75,7 +104,10 @@ samples = {
     "segment": segment_file.build([FinishedJob("n1", job, ())], 10.0),
 }
 """
-RELEASE_10 = """
+)
+RELEASE_10 = (
+    PRELUDE
+    + """
 import pathlib, tempfile, trio
 from node.containers.allocations.container_spec import labels_of
 from node.features.backup import archive, summary
@@ -108,19 +140,20 @@ samples = {
 with tempfile.TemporaryDirectory() as directory:
     samples["node backup"] = trio.run(node_backup, pathlib.Path(directory))
 """
+)
 
 
 def samples_of(number: int, script: str, directory: Path) -> dict[str, bytes]:
     assert not released.export(directory, released.COMMITS[number - 1])
     (file := directory / "compose.yaml").write_text(FULL)
     request = request_of(directory, file) if number == 4 else b""
-    output = output_of(directory, f"{PRELUDE}{script}\nsys.stdout.buffer.write(encode(samples))", request)
+    output = output_of(directory, f"{script}\nsys.stdout.buffer.write(encode(samples))", request)
     return {f"0.{number} {name}": content for name, content in msgspec.msgpack.decode(output).items()}
 
 
 if __name__ == "__main__":
     samples = {}
-    for release in ((4, RELEASE_4), (8, RELEASE_8), (10, RELEASE_10)):
+    for release in ((1, RELEASE_1), (4, RELEASE_4), (7, RELEASE_7), (8, RELEASE_8), (10, RELEASE_10)):
         with tempfile.TemporaryDirectory() as code:
             samples |= samples_of(*release, Path(code))
     texts = {name: b64encode(zlib.compress(content)).decode() for name, content in samples.items()}

@@ -3,8 +3,6 @@
     DIRECTORY/ID/        The stream files, as the supervisor wrote them (node/containers/runtime/logs.py).
     DIRECTORY/ID/steps   The steps that `srun` started.
     DIRECTORY/batch/     The output of batch tasks that is within its owner's quota (batch_output.py).
-    DIRECTORY/ID.stdout  The format of the first release: a line with the offset of the first
-                         byte and the stream's size, followed by the bytes.
 
 All other output shares one limit for its count and total size, and the oldest is evicted first. The store also keeps
 only the last few attempts of each task, so that a crash-looping service does not evict other outputs. A disk that is
@@ -14,7 +12,6 @@ low on space evicts more.
 atomically, so a reader finds either all of it or nothing.
 """
 
-import os
 import shutil
 import threading
 from collections import OrderedDict
@@ -165,11 +162,10 @@ class OutputStore:
         A name can recur if the home node's ledger is older than the stored output.
         """
         self.batch.forget(name)
-        for entry_name in (name, *(f"{name}.{stream}" for stream in STREAMS)):
-            if entry_name in self._sizes:
-                with self._adopting:
-                    self._bytes -= self._sizes.pop(entry_name, 0)
-                _remove(self._directory / entry_name)
+        if name in self._sizes:
+            with self._adopting:
+                self._bytes -= self._sizes.pop(name, 0)
+            _remove(self._directory / name)
 
     def forget_old_attempt(self, started: AllocationId) -> None:
         """Delete the output of the attempt that has left a task's history, so that a crash loop evicts no other."""
@@ -215,7 +211,7 @@ class OutputStore:
         try:
             return read_log(self.directory_of(name), stream, offset, bytes_max)
         except FileNotFoundError:
-            return _read_legacy(self._directory / f"{name}.{stream}", offset, bytes_max)
+            return LogChunk(offset=offset, data=b"", size=0)
 
     def _prune(self) -> None:
         # A client may still be reading the newest output, however large it is.
@@ -235,14 +231,3 @@ def _remove(entry: Path) -> None:
         shutil.rmtree(entry, ignore_errors=True)
     else:
         entry.unlink(missing_ok=True)
-
-
-def _read_legacy(path: Path, offset: int, bytes_max: int) -> LogChunk:
-    try:
-        with path.open("rb") as source:
-            first, size = (int(word) for word in source.readline().split())
-            offset = max(offset, first)
-            source.seek(offset - first, os.SEEK_CUR)
-            return LogChunk(offset=offset, data=source.read(bytes_max), size=size)
-    except FileNotFoundError:
-        return LogChunk(offset=offset, data=b"", size=0)

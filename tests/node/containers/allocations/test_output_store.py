@@ -176,16 +176,6 @@ def test_outputs_and_retention_limit_survive_agent_restart(tmp_path: Path, logs:
     assert store.read("3.0.1", "stderr", 0, 100).data == b"w" * 100
 
 
-def test_output_in_first_release_format_is_readable_and_counts_toward_limit(tmp_path: Path, logs: Logs) -> None:
-    (tmp_path / "1.0.1.stdout").write_bytes(b"500 1500\n" + b"v" * 1000)
-    os.utime(tmp_path / "1.0.1.stdout", (1, 1))
-    store = OutputStore(tmp_path, 1, 1 << 20)
-    assert store.read("1.0.1", "stdout", 0, 10) == LogChunk(500, b"v" * 10, 1500)
-    logs.write("2.0.1", "stdout", (0, b"x"))
-    adopt(store, logs, "2.0.1")
-    assert store.read("1.0.1", "stdout", 0, 10).data == b""
-
-
 def test_storing_the_same_output_twice_counts_its_size_once(tmp_path: Path, logs: Logs) -> None:
     store = OutputStore(tmp_path / "output", 10, 2_500)
     logs.write("1.0.1", "stdout", (0, b"q" * 1000))
