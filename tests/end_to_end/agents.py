@@ -23,6 +23,7 @@ from node.containers.runtime.factory import open_runtime
 from node.security.keys import ClusterKeys, write_keys
 from node.security.tokens import Tokens
 from tests.end_to_end.command_line import eventually
+from tests.upgrade import released
 from tests.waiting import HANG_S
 
 CPU_MILLI = 1000
@@ -44,16 +45,19 @@ class AgentProcess:
     def __init__(self, config: Path, data: Path, url: str) -> None:
         self.token = ""
         self.environment: dict[str, str] = {}
-        self.program = ("-m", "fofoca_cli")
+        self.program: tuple[str, ...] = ()
+        """The interpreter's arguments. By default, they run the command of the code on PYTHONPATH."""
         self.config = config
         self.data = data
         self.url = url
         self._process: subprocess.Popen[bytes] | None = None
 
     def start(self) -> None:
+        code = Path(self.environment.get("PYTHONPATH", released.REPOSITORY))
+        program = self.program or ("-m", released.command_module(code))
         with (self.config.with_suffix(".log")).open("ab") as log:
             self._process = subprocess.Popen(
-                [sys.executable, *self.program, "agent", "--config", str(self.config)],
+                [sys.executable, *program, "agent", "--config", str(self.config)],
                 stderr=log, env={**os.environ, **self.environment},
             )  # fmt: skip
 

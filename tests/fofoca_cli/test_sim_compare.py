@@ -232,9 +232,9 @@ def test_overcommit_enlarges_the_nodes_of_a_batch_replay(fofoca: Fofoca) -> None
     assert document(fofoca, "run dump --cluster cluster.toml")["max_wait_s"] == 0
 
 
-def test_second_settings_file_causes_a_warning(fofoca: Fofoca) -> None:
+def test_second_settings_file_is_refused(fofoca: Fofoca) -> None:
     done = fofoca("sim", "run", "dump", "--settings", "first.json", "--settings", "limit.json")
-    assert "first.json is ignored" in done.err
+    assert "--settings can be given only once" in done.err
 
 
 def test_agent_simulation_explains_rejected_jobs(fofoca: Fofoca) -> None:

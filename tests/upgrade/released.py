@@ -104,7 +104,7 @@ def reservation(code: Path) -> dict[str, dict[str, Any]]:
 
 def command_module(code: Path) -> str:
     """Return the module that `python -m` runs as the `fofoca` command of this code."""
-    return "fofoca_cli" if (code / "fofoca_cli").exists() else "node.cli"
+    return "node.cli" if (code / "node/cli/__main__.py").exists() else "fofoca_cli"
 
 
 def environment(code: Path) -> dict[str, str]:

@@ -120,8 +120,8 @@ def kinds(kind: types.Type) -> Iterator[str]:
 
 def settings() -> Rows:
     """Yield each setting with valid sample values, taken from its default, bounds and choices."""
-    config = import_first("node.base.config.agent", "node.config.agent")
-    declared = import_first("node.base.config.section", "node.config.section")
+    config = import_module("node.config.agent")
+    declared = import_module("node.config.section")
     for section in config.all_sections():
         for field, _ in declared.fields_of(section):
             declaration = declared.declaration_of(field)
@@ -155,7 +155,7 @@ def library() -> Rows:
             {"name": parameter.name, "kind": parameter.kind.name, "needed": parameter.default is parameter.empty}
             for parameter in parameters
         ]
-        yield f"sim.{name}", {"called": called, "unpacked": len(getattr(exported, "_fields", ()))}
+        yield f"sim.{name}", {"called": called}
         for member in (member for member in dir(exported) if inspect.isclass(exported) and member[0] != "_"):
             yield f"sim.{name}.{member}", {}
 

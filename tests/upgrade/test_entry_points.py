@@ -15,7 +15,7 @@ ENVIRONMENT = {**os.environ, **released.environment(released.REPOSITORY)}
 WRITE_WITH_COPY = """
 import sys
 from pathlib import Path
-from node.base.host import public_programs
+from node.host import public_programs
 public_programs._hidden_in_jobs = lambda path: True
 public_programs.write(*map(Path, sys.argv[1:]))
 """

@@ -23,6 +23,9 @@ from tests.upgrade.settings_documents import DELETED_SWITCHES
 from tests.upgrade.surface import accepts
 
 Surface = dict[str, dict[str, Any]]
+REMOVED_COMMANDS = re.compile(
+    r"fofoca ((job )?(freeze|thaw)|keys|files|cluster (protect|remove)|volume (ex|im)port --image|sim what-if --ratio)\b"
+)
 SCRIPT = Path(__file__).with_name("surface.py")
 
 
@@ -62,7 +65,7 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
         if gone := set(then.get(key, ())) - set(now.get(key, ())):
             yield f"may not be {gone}"
     # The simulator declared --settings as repeatable only to warn that it used just the last one.
-    for key in ("takes", "unpacked") if name.endswith(" --settings") else ("takes", "many", "unpacked"):
+    for key in ("takes",) if name.endswith(" --settings") else ("takes", "many"):
         if then.get(key) != now.get(key) and then.get(key) is not False:
             yield f"{key} {now[key]}, not {then[key]}"
     if "called" in then:
@@ -89,7 +92,8 @@ def test_every_released_name_exists_and_accepts_same_input(before: Surface, now:
     removed |= {
         name for name in before if name.endswith((".slurm_compatible", ".unused_shape")) or "UnusedShape" in name
     }
-    assert {name for name in before if name not in now} <= removed
+    removed |= {name for name in before if REMOVED_COMMANDS.match(name)}
+    assert sorted(before.keys() - now.keys() - removed) == []
     assert [
         f"{name}: {change}"
         for name in before.keys() - removed
