@@ -68,8 +68,8 @@ OPTION_EXAMPLES: list[Body] = [
         "sizing": {"memory_per": "all", "only_memory": True},
     },
     *(
-        {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n"}, "env": {"SLURM_SUBMIT_DIR": "/", variable: "1"}}
-        for variable in ("SLURM_GPUS", "SLURM_GPUS_PER_TASK", "SLURM_THREADS_PER_CORE")  # as released clients send
+        {"argv": [], "script": {"text": "#!/bin/sh\ntrue\n"}, "sizing": sizing}
+        for sizing in ({"total_gpus": 1}, {"has_task_gpus": True}, {"one_thread_per_core": True})
     ),
     {"retry_memory_bytes": 1 << 30},
     {"retries": 2, "life": {"retry_exit_code": 75}},

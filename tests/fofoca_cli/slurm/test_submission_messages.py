@@ -39,11 +39,10 @@ def unschedulable_message(*arguments, **options) -> str:
     return str(unschedulable_rejection(*arguments, **options) or "")
 
 
-def test_missing_licence_is_recognized_by_its_subject_or_by_a_released_text() -> None:
+def test_missing_licence_is_recognized_by_its_subject() -> None:
     for text, subjects, is_rejected in (
         ("too many", ["licence/matlab"], True),
         ("but the cluster has", ["user/ana"], False),
-        ("but the cluster has", [], True),
     ):
         message = unschedulable_message([text], [node()], codes=["beyond-limit"], subjects=subjects)
         assert message.endswith("Invalid license specification") == is_rejected

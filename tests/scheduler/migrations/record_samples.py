@@ -85,20 +85,32 @@ RELEASE_8 = (
 from node.api.schema.job_schema import JobBody, job_spec
 from node.history import segment_file
 from node.slurm.options.request import Submission, job_body
+from node.slurm.options.sbatch_options import SBATCH
 from scheduler.core.records import encode_job_row
 from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
 from scheduler.model.environment import Base
 
 submission = Submission("#!/bin/sh\\ntrue\\n", "a.sh", "/tmp", environment={"HOME": "/home/ana"})
-body = job_body({"ntasks": "1", "cpus-per-task": "2", "mem-per-cpu": "16M"}, submission)
-spec = job_spec(msgspec.json.decode(msgspec.json.encode(body), type=JobBody), "")
+REQUESTS = [
+    "", "--mem=1G", "--mem=10M", "--mem=0", "--exclusive", "--exclusive --mem=0", "--exclusive --mem=1G",
+    "-N2 -n3 -c2 --mem-per-cpu=100", "--ntasks-per-node=2 -O", "--gpus=4 -N2 --cpus-per-gpu=2 --mem-per-gpu=1G",
+    "-n2 --gpus-per-task=a100:1", "--gpus-per-node=2 --ntasks-per-gpu=2", "--hint=nomultithread",
+    "--tres-per-task=gres/gpu:1",
+]
+
+def spec_of(options):
+    body = job_body(SBATCH.parse(options.split()).values, submission)
+    return job_spec(msgspec.json.decode(msgspec.json.encode(body), type=JobBody), "")
+
+spec = spec_of("-n1 -c2 --mem-per-cpu=16M")
 base = Base.create("ana", spec.env)
 record = JobRecord(3001, "ana", replace(spec, env=base.share(spec.env)), 10.0, cancelled=True)
 job = Job(record, since_s=0.0)
 job.resume()
 samples = {
     "script": encode_job_row(record),
+    "specs by options": encode({options: spec_of(options) for options in REQUESTS}),
     "environment": base.encode(),
     "environment key": base.key.encode(),
     "segment": segment_file.build([FinishedJob("n1", job, ())], 10.0),
