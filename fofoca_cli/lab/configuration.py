@@ -173,7 +173,7 @@ def write(
         homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
         sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES} if is_in_memory(Path(node.data)) else {}
-        sections["files.volumes"] = {"homes": f"{homes}:rw,create"}
+        sections["files"]["volumes"] = {"homes": f"{homes}:rw,create"}
     for name, defaults in _defaults(runtime).items():
         sections[name] = defaults | sections.get(name, {})
     first_start(node).touch()
