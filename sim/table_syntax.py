@@ -114,7 +114,7 @@ def header_by_shape(lines: Sequence[str]) -> Header:
     texts = [
         (number, line)
         for number, line in enumerate(lines, 1)
-        if line.strip(f"{separators} \n") and not _NO_ROW.match(line)
+        if line.strip(f'{separators}" \n') and not _NO_ROW.match(line)
     ]
     if not texts:
         return Header(len(lines), separators[0], [])
@@ -132,6 +132,9 @@ def header_by_shape(lines: Sequence[str]) -> Header:
         separator = _as_header(number, shown, separators).separator
         header = _split_header(number, line, separator)
         below = [cells(text, separator) for _, text in texts[index + 1 :]]
+        is_sentence = " " in line and texts[index + 1][0] > number + 1 and len(below) > 1
+        if is_sentence and not has_number(below[0]) and all(map(has_number, below[1:])):
+            continue  # A title can have as many cells as the table.
         if sum(values_of(header, row) is not None for row in below) * 2 <= len(below):
             continue
         if index == 0 or has_number(header.names):

@@ -5,6 +5,7 @@
 
 import csv
 import re
+import sys
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from difflib import SequenceMatcher
@@ -74,10 +75,14 @@ class Table:
         """
         results: list[Result] = []
         last: Row = ()
+        # Slurm does not quote the separator in a job's name, and its reader handles that.
+        width = len(self.names) if self.names and self.separator != "|" else sys.maxsize
         try:
             for row in islice(self._rows, rows_max):
                 try:
                     item = convert(row)
+                    if len(row) > width and any(row[width:]):
+                        self._findings.assume("values beyond the last column are ignored", f"line {self.line}")
                 except (ValueError, IndexError) as error:
                     self._record_bad_row(row, error, has_good_rows=bool(results))
                     continue

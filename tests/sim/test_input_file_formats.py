@@ -271,6 +271,13 @@ def test_fractional_gpus_are_read_and_missing_unit_is_reported(tmp_path: Path) -
     ]
 
 
+def test_values_beyond_the_header_are_reported(tmp_path: Path) -> None:
+    (tmp_path / "outages.csv").write_text("node,down_s,up_s\nn1,1,5,9\n")
+    findings = Findings(tmp_path / "outages.csv")
+    read_outages(findings.path, ["n1"], findings)
+    assert findings.assumed == ["values beyond the last column are ignored (such as line 2)"]
+
+
 def test_misspelt_column_is_reported(tmp_path: Path) -> None:
     path = tmp_path / "pods.csv"
     path.write_text("cpu_milli,memory_mib,gpu_num\n1,2,1\n")
