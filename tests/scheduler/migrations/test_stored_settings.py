@@ -143,7 +143,7 @@ def test_checks_backups_and_snapshots_read_the_rows() -> None:
     ignored: set[str] = set()
     page = decode_page(json.dumps({"node": "n1", "unix_s": 1, "settings": settings}).encode(), ignored)
     assert (dict(page.settings), ignored) == (VALUES, set())
-    node = msgspec.to_builtins(Cluster(nodes=1).agent("n1").snapshot(0, 1, 5.0)) | {"settings": settings}
+    node = msgspec.to_builtins(Cluster(nodes=1).agent("n1").snapshot(5.0, after=0, count=1)) | {"settings": settings}
     live = parse_live(json.dumps({"taken_unix_s": 1, "states": {}, "nodes": [node]}), "file")
     assert dict(live.nodes[0].settings) == VALUES
 

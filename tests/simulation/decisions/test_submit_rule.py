@@ -86,7 +86,7 @@ def test_refusal_reaches_the_user_of_each_command(shell: Shell, rules, tmp_path:
         result = shell(*command)
         assert result.code != 0, command
         assert "Closed for the holidays." in result.err, command
-    shell.ok("job", "update", held, "--pids", "100")
+    assert "Closed for the holidays." in shell("job", "update", held, "--pids", "100").err
 
 
 @with_shell
