@@ -24,7 +24,8 @@ from tests.upgrade.surface import accepts
 
 Surface = dict[str, dict[str, Any]]
 REMOVED_COMMANDS = re.compile(
-    r"fofoca ((job )?(freeze|thaw)|keys|files|cluster (protect|remove)|volume (ex|im)port --image|sim what-if --ratio)\b"
+    r"fofoca ((job )?(freeze|thaw)|keys|files|cluster (protect|remove)"
+    r"|volume (ex|im)port --image|sim what-if --ratio)\b"
 )
 SCRIPT = Path(__file__).with_name("surface.py")
 
@@ -83,7 +84,8 @@ def incompatibilities(name: str, then: dict[str, Any], now: dict[str, Any]) -> I
 
 def test_every_released_name_exists_and_accepts_same_input(before: Surface, now: Surface) -> None:
     assert len(before) > 1000
-    removed = {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
+    removed = {"sim.Scenario.ignores_contention"}
+    removed |= {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
     # These are converted when they are read.
     limits = ("cpu_milli_max", "memory_bytes_max", "tasks_max", "jobs_max")
     removed |= {f"written {kind}.{field}" for kind in ("user", "account") for field in limits}
