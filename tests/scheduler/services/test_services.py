@@ -208,19 +208,20 @@ def test_unchanged_spec_keeps_existing_instances():
     assert before < {instance.job for instance in cluster.show().instances}
 
 
-def test_adding_project_label_restarts_nothing_and_persists():
+def test_project_persists_and_takes_over_no_other_service():
     cluster = ServiceCluster()
-    cluster.deploy(1, replicas=2)
-    cluster.until(lambda: cluster.healthy(1))
     marked = replace(version(1), project="shop")
     cluster.request(cluster.deploy_event(marked))
-    cluster.advance(3.0)
-    assert cluster.healthy(1)
-    assert running(cluster) == ["1", "1"]
+    cluster.until(lambda: cluster.healthy(1))
     changed = cluster.deploy(2).service
     assert [version.spec.project for version in changed.versions] == ["shop"] * 2
     with pytest.raises(OperationNotAllowed, match="does not belong to project blog"):
         cluster.handle_directly(cluster.deploy_event(replace(marked, project="blog")))
+
+    cluster = ServiceCluster()
+    cluster.deploy(1)
+    with pytest.raises(OperationNotAllowed, match="does not belong to project shop"):
+        cluster.handle_directly(cluster.deploy_event(marked))
 
 
 def test_deploying_different_program_warns_about_replacement():

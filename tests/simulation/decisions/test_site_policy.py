@@ -76,7 +76,7 @@ def test_changes_of_existing_work_follow_the_policy_and_report_warnings(shell: S
     warnings = ana.ok("job", "update", job, "--limit-memory", "1G", "--time", "5h").err
     assert "lowered to the request" in warnings
     assert "10m per job" in warnings
-    assert "will stay pending" in ana("job", "update", job, "--cpu", 999).err
+    assert "waits until the cluster changes" in ana("job", "update", job, "--cpu", 999).err
     assert "Only operators can run services" in ana.run("fofoca service scale web 1 -d").err
 
 
