@@ -21,7 +21,7 @@ def test_agent_without_features_runs_a_job(tmp_path):
     agent.program = ("-c", WITHOUT_FEATURES)
     try:
         agents.start()
-        assert agent.wait(agent.submit(command=["true"]))["state"] == "succeeded"
+        assert agent.wait(agent.submit(argv=["true"]))["state"] == "succeeded"
         assert agent.get("/v1/volumes") == []
         assert b'fofoca_problems{kind="snapshot-failing"' in agent.read("/metrics")
         for path in ("/console/", "/v1/ingress", "/v1/cluster/snapshots"):
