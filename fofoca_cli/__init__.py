@@ -16,9 +16,9 @@ from typing import NoReturn
 from fofoca.local_system import IS_LINUX
 from fofoca_cli.support import repeated_commands
 lazy from fofoca_cli import error_handling
+lazy from fofoca_cli.base.running_release import retain_modules
 lazy from fofoca_cli.program import run
 lazy from fofoca_cli.quick import find_quick_command
-lazy from node.host.running_release import retain_modules
 
 SHORT_COMMANDS = (
     "cancel", "create", "explain", "history", "hold", "jobs", "ls", "ps", "queue", "release", "rm", "show", "status",

@@ -9,17 +9,17 @@ lazy import traceback
 
 from fofoca.local_system import is_closed_pipe, prepare_streams
 from fofoca.transport.json_body import escape_invalid_bytes, is_utf8
-from fofoca_cli.support import exit_codes
-from fofoca_cli.support.exit_codes import CommandError
-from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
-from node.base.plain_text import printable, redact_tokens
-from node.base.terminal.streams import (
+from fofoca_cli.base.terminal.streams import (
     EscapedOutput,
     configure_stdout_encoding,
     discard_output,
     is_failed_write,
     open_closed_streams,
 )
+from fofoca_cli.support import exit_codes
+from fofoca_cli.support.exit_codes import CommandError
+from node.base.errors import AgentUnreachable, ApiProblem, ClientError, NodeError, is_outcome_unknown
+from node.base.plain_text import printable, redact_tokens
 
 Command = Callable[[list[str]], int]
 INTERNAL = "urn:fofoca:problem:internal"

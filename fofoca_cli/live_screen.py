@@ -11,8 +11,8 @@ lazy from rich.live import Live
 lazy from rich.text import Text
 
 from fofoca.local_system import read_keys, single_keys
+from fofoca_cli.base.terminal.streams import unfiltered
 from node.base.plain_text import without_controls
-from node.base.terminal.streams import unfiltered
 
 REFRESH_INTERVAL_S = 1.0
 FOOTER = "Press q to quit."

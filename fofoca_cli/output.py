@@ -16,11 +16,11 @@ lazy import click
 
 from fofoca.documents import AmountsDocument
 from fofoca.warning_kinds import as_delay, relayed
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.notation.host_lists import compress_hosts
 from node.base.plain_text import printable
-from node.base.terminal.streams import verbatim
 lazy from fofoca.transport.agents import HISTORY_HEADER, TRUNCATED_HEADER, ApiResponse
 
 _COLOURS = {

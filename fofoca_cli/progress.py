@@ -6,8 +6,8 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, nullcontext
 
 from fofoca_cli import output
+from fofoca_cli.base.terminal.streams import verbatim
 from node.base.plain_text import printable
-from node.base.terminal.streams import verbatim
 
 STEP_BYTES = 4 << 20
 ELLIPSIS = " ..."

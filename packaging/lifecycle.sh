@@ -6,7 +6,7 @@ data=/var/lib/fofoca
 former_state=/run/fofoca.before
 # The files that the tarball's installer has created.
 manifest=/usr/lib/fofoca/installed-files
-# Running commands lock a directory in here. See node/host/running_release.py.
+# Running commands lock a directory in here. See fofoca_cli/base/running_release.py.
 in_use=/usr/lib/fofoca/in-use
 # Matches an agent's command line in /proc. Release 0.10 starts the module node.cli.
 agent_words='(fofoca|fofoca_cli|node\.cli)\x00agent\x00'

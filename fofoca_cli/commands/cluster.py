@@ -12,6 +12,7 @@ from fofoca.documents import InvitationDocument, InvitationStatusDocument
 from fofoca.local_system import require_linux
 from fofoca.transport.agents import AgentAddress, Agents, parse_address
 from fofoca_cli import output
+from fofoca_cli.base.high_availability import set_high_availability
 from fofoca_cli.bulk import for_each
 from fofoca_cli.commands import (
     cluster_backup,
@@ -25,7 +26,6 @@ from fofoca_cli.commands import (
 from fofoca_cli.names import NODE
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
-from node.base.client.high_availability import set_high_availability
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
 lazy from fofoca.transport.authority import PATH

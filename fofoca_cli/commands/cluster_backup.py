@@ -21,11 +21,11 @@ from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 from scheduler.core.clock import format_time
 from scheduler.model.formatting import abbreviate_list
+lazy from fofoca_cli.base.high_availability import set_high_availability
 lazy from fofoca_cli.commands.backup_attachments import with_attachments
 lazy from node.agent import removal
 lazy from node.agent.data_directory import DataDirectory
 lazy from node.agent.earlier_formats import backed_up_files
-lazy from node.base.client.high_availability import set_high_availability
 lazy from node.config import agent
 lazy from node.config.agent import AgentConfig
 lazy from node.features.backup import archive, stored_data

@@ -11,6 +11,7 @@ import click
 
 from fofoca.local_system import require_linux
 from fofoca_cli import output
+from fofoca_cli.base.terminal.streams import unfiltered
 from fofoca_cli.commands.protection import HOSTS_MIN
 from fofoca_cli.names import NODE
 from fofoca_cli.progress import progress_line
@@ -18,7 +19,6 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.errors import InvalidConfig
 from node.base.notation.quantities import parse_cpu, parse_size
-from node.base.terminal.streams import unfiltered
 lazy from fofoca_cli.lab import administrator, control, host_process, layout, state
 lazy from fofoca_cli.lab import demo as tour
 lazy from fofoca_cli.lab import status as lab_status

@@ -20,6 +20,7 @@ from fofoca.documents import (
 from fofoca.ranks import member_index, task_label
 from fofoca.transport.agents import Agents
 from fofoca_cli import output
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.commands.protection import describe_fault_tolerance
 from fofoca_cli.compact_table import OMIT, UNLIMITED, print_compact, table_width, wide_option
 from fofoca_cli.job_list import REQUEST_COLUMNS, request_cells
@@ -28,7 +29,6 @@ from fofoca_cli.summaries import ROWS_MAX, job_rows, node_summary, usage_cells
 from fofoca_cli.support import connect
 from node.base.errors import ApiProblem, ClientError
 from node.base.plain_text import printable
-from node.base.terminal.streams import verbatim
 from scheduler.core.clock import format_time
 from scheduler.placement.requirements import FAILOVER_LABEL, PLAIN_PROCESSES, RUNTIME, VERSION, operator_labels
 

@@ -12,9 +12,9 @@ lazy import trio
 from fofoca.documents import ClusterDocument
 from fofoca.local_system import require_linux
 from fofoca_cli import output
+from fofoca_cli.base.high_availability import set_high_availability
 from fofoca_cli.names import NODE
 from fofoca_cli.support import connect
-from node.base.client.high_availability import set_high_availability
 from node.base.errors import ApiProblem, ClientError, Conflict
 lazy from fofoca.transport.agents import Agents
 lazy from node.config import agent

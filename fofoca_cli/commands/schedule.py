@@ -9,11 +9,11 @@ import click
 from fofoca.documents import RunDocument, ScheduleDocument
 from fofoca_cli import job_body, output
 from fofoca_cli.arguments import JobTasks
+from fofoca_cli.base.timezone import local_timezone
 from fofoca_cli.bulk import for_each
 from fofoca_cli.names import SCHEDULE
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
-from node.base.notation.timezone import local_timezone
 from node.base.plain_text import printable
 lazy from fofoca_cli.commands.logs import logs
 

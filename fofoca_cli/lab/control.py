@@ -15,6 +15,7 @@ from pathlib import Path
 
 from fofoca.documents import ImageDocument
 from fofoca.routes import API
+from fofoca_cli.base import high_availability
 from fofoca_cli.lab import administrator, cleanup, configuration, hosts, layout, network, state, uplink
 from fofoca_cli.lab.errors import LabFailure, LabMisuse
 from fofoca_cli.lab.hosts import LabPlan
@@ -32,7 +33,6 @@ from fofoca_cli.lab.status import (
     wait_until_joined,
     wait_until_responsive,
 )
-from node.base.client import high_availability
 from node.base.errors import ClientError
 from node.host import privileges
 from node.host.errors import HostError

@@ -26,7 +26,7 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 from node.base.notation.output_paths import missing_directory_warnings
-lazy from node.host.login_environment import login_environment
+lazy from fofoca_cli.base.login_environment import login_environment
 
 
 def script_body(

@@ -46,10 +46,10 @@ The Slurm commands use fofoca_cli/slurm/commands/program.py, which imports very 
 PRECOMPILED = {
     "fofoca": ("", "transport"),
     "fofoca_cli": (
-        *("", "commands", "options", "support", "support/server"),
+        *("", "base", "base/terminal", "commands", "options", "support", "support/server"),
         *("slurm", "slurm/commands", "slurm/options", "slurm/output"),
     ),
-    "node": ("", "base", "base/notation", "base/terminal", "host"),
+    "node": ("", "base", "base/notation", "host"),
     "scheduler": ("", "model"),
 }
 """The subpackages to precompile, because scripts call the commands that import them in loops."""

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 
 from fofoca_cli import error_handling, output, progress
+from fofoca_cli.base.terminal import streams
 from fofoca_cli.slurm.commands import program
 from node.base.errors import ApiProblem
 from node.base.plain_text import without_controls
-from node.base.terminal import streams
 from tests.fofoca_cli.conftest import PreparedAgent, Result
 from tests.fofoca_cli.job_responses import BAD, job
 from tests.fofoca_cli.service_responses import APP, SITE, service

@@ -126,9 +126,7 @@ def test_control_characters_in_untrusted_text_are_escaped(capsys: pytest.Capture
 
 @pytest.mark.parametrize(("encoding", "printed"), [("", b"\xe2\x96\x88 gr\xfcn\n"), ("ascii", b"? gr?n\n")])
 def test_printing_works_in_every_encoding(encoding: str, printed: bytes) -> None:
-    show = (
-        "import sys, fofoca_cli.error_handling as e; e.configure_stdout_encoding(); print(chr(0x2588), sys.argv[1])"
-    )
+    show = "import sys, fofoca_cli.error_handling as e; e.configure_stdout_encoding(); print(chr(0x2588), sys.argv[1])"
     environment = {**os.environ, "LC_ALL": "C", "PYTHONIOENCODING": encoding}
     done = subprocess.run([sys.executable, "-c", show, b"gr\xfcn"], env=environment, capture_output=True, check=False)
     assert (done.returncode, done.stdout) == (0, printed), done.stderr

@@ -4,8 +4,8 @@ import json
 
 import pytest
 
+from fofoca_cli.base import high_availability
 from fofoca_cli.commands import protection
-from node.base.client import high_availability
 from node.base.errors import ApiProblem
 
 

@@ -31,8 +31,8 @@ ORDER = {
     "sim": ". < gossip < replay < traces < results < checks < faults < agents < planning < purchase",
     "node": """base < host < security < config < peers < store < files | history | network < images < volumes
         < ledger | containers | version < driver < operations < gateway | problems < api < agent < features""",
-    "fofoca_cli": "lab < support < slurm < .",
-    "node/base": ". < terminal < notation < http < client",
+    "fofoca_cli": "base < lab < support < slurm < .",
+    "node/base": ". < notation < http",
     "node/peers": "joining | events",
     "node/ledger": "sqlite | etcd < managed_etcd",
     "node/containers": "runtime < allocations",
@@ -206,7 +206,6 @@ def test_cli_startup_imports_nothing_heavy() -> None:
     light = [
         ROOT / "fofoca" / "__init__.py",
         *(path for path in (ROOT / "fofoca" / "transport").glob("*.py") if path.name != "async_agents.py"),
-        *(ROOT / "node" / "base" / "client").glob("*.py"),
         ROOT / "node" / "base" / "notation" / "quantities.py",
         ROOT / "node" / "base" / "errors.py",
     ]

@@ -11,7 +11,6 @@ from tests.style.syntax import parsed
 ROOT = Path(__file__).parents[2]
 CLIENTS = (
     "fofoca",
-    "node/base/client",
     "fofoca_cli",
     "fofoca_cli/support",
     "fofoca_cli/lab",

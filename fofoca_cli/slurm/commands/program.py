@@ -11,19 +11,19 @@ from typing import Any, NoReturn, TextIO, cast
 lazy import resource
 lazy from importlib import import_module
 
-from fofoca_cli.slurm.agent_client import ClusterUnreachable
-from fofoca_cli.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
-from fofoca_cli.support import repeated_commands
-from fofoca_cli.support.exit_codes import INCOMPLETE, OUTCOME_UNKNOWN, die_by_signal
-from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
-from node.base.terminal.streams import (
+from fofoca_cli.base.running_release import retain_modules
+from fofoca_cli.base.terminal.streams import (
     EscapedOutput,
     configure_stdout_encoding,
     discard_output,
     is_failed_write,
     open_closed_streams,
 )
-from node.host.running_release import retain_modules
+from fofoca_cli.slurm.agent_client import ClusterUnreachable
+from fofoca_cli.slurm.options.option_parser import HelpRequested, OptionError, OptionSyntaxError
+from fofoca_cli.support import repeated_commands
+from fofoca_cli.support.exit_codes import INCOMPLETE, OUTCOME_UNKNOWN, die_by_signal
+from node.base.errors import ClientError, InvalidValue, NodeError, is_outcome_unknown
 from node.host.slurm_commands import LONG_COMMANDS
 from node.host.slurm_commands import SLURM_COMMANDS as COMMANDS
 lazy from fofoca_cli.slurm.options import sbatch_options as options

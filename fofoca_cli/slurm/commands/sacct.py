@@ -9,6 +9,7 @@ from itertools import chain, islice
 from math import inf
 
 from fofoca.api import QueryValue
+from fofoca_cli.base.terminal.streams import print_file
 from fofoca_cli.slurm.agent_client import AgentClient, current_user
 from fofoca_cli.slurm.brief_lists import fields_for
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
@@ -48,7 +49,6 @@ from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.slurm.step_fetcher import StepFetcher
 from fofoca_cli.slurm.syntax import parse_time
 from node.base.errors import InvalidValue
-from node.base.terminal.streams import print_file
 from scheduler.model.ranges import Ranges
 lazy from fofoca_cli.slurm.output.documents import jobs_document
 lazy from node.base.notation.timestamps import parse_timestamp

@@ -12,6 +12,7 @@ import threading
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.slurm.commands.allocation import (
     ABORT_SIGNALS,
     NewAllocation,
@@ -25,7 +26,6 @@ from fofoca_cli.slurm.options.sbatch_options import SALLOC, from_environment
 from fofoca_cli.slurm.syntax import parse_signal
 from fofoca_cli.support import connect
 from node.base.notation import job_components
-from node.base.terminal.streams import verbatim
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 
 

@@ -8,6 +8,8 @@ from typing import Any
 from fofoca.documents import TaskDocument
 from fofoca.local_system import current_umask
 from fofoca.warning_kinds import as_advice
+from fofoca_cli.base.login_environment import login_environment
+from fofoca_cli.base.terminal.streams import discard_output
 from fofoca_cli.slurm.agent_client import AgentClient, warn
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
 from fofoca_cli.slurm.commands.submission import (
@@ -33,8 +35,6 @@ from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.task_pages import with_all_tasks
 from node.base.errors import NodeError
 from node.base.notation.output_paths import missing_directory_warnings
-from node.base.terminal.streams import discard_output
-from node.host.login_environment import login_environment
 lazy from fofoca_cli.slurm.options.foreign_directives import foreign_options
 lazy from fofoca_cli.slurm.options.steps import describe_options
 lazy from fofoca_cli.support import connect

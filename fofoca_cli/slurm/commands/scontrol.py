@@ -8,6 +8,7 @@ from typing import Literal
 
 from fofoca.documents import JobAction
 from fofoca.warning_kinds import as_advice, as_delay, relayed
+from fofoca_cli.base.terminal.streams import print_file
 from fofoca_cli.slurm.agent_client import AgentClient, ClusterUnreachable, warn
 from fofoca_cli.slurm.commands import scontrol_power, scontrol_reservations, scontrol_steps
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
@@ -34,7 +35,6 @@ from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.task_ranges import format_ranges
-from node.base.terminal.streams import print_file
 from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import SET_DOWN
 lazy from fofoca_cli.slurm.output.documents import document

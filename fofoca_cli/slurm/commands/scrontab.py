@@ -10,6 +10,9 @@ from typing import Any
 
 from fofoca.documents import ScheduleDocument
 from fofoca.warning_kinds import as_advice, relayed
+from fofoca_cli.base.login_environment import login_environment
+from fofoca_cli.base.terminal.streams import print_file
+from fofoca_cli.base.timezone import local_timezone
 from fofoca_cli.slurm.agent_client import AgentClient, current_user, warn
 from fofoca_cli.slurm.cluster_name import cluster_name
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
@@ -23,9 +26,6 @@ from fofoca_cli.slurm.options.request import Submission, job_body
 from fofoca_cli.slurm.options.sbatch_options import SBATCH
 from fofoca_cli.slurm.site_settings import Site
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.timezone import local_timezone
-from node.base.terminal.streams import print_file
-from node.host.login_environment import login_environment
 
 OPTIONS = table_of(values="user/u", flags="edit/e list/l remove/r verbose/v help usage version/V")
 PREFIX = "scrontab-"

@@ -6,6 +6,7 @@ import time
 from collections.abc import Iterable, Sequence
 
 from fofoca.documents import NodeDocument, SettingDocument
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.slurm.agent_client import AgentClient
 from fofoca_cli.slurm.commands.heading import print_date, print_options
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
@@ -27,7 +28,6 @@ from fofoca_cli.slurm.output.nodes import (
 )
 from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.notation.host_lists import compress_hosts, expand_hosts
-from node.base.terminal.streams import verbatim
 from scheduler.model.formatting import format_elapsed
 lazy from fofoca_cli.slurm.output.documents import document
 lazy from fofoca_cli.slurm.output.node_documents import node_document, sinfo_document

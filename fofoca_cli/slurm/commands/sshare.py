@@ -5,6 +5,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from fofoca.documents import SharesViewDocument
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.slurm.agent_client import AgentClient, current_user
 from fofoca_cli.slurm.associations import ROOT, AccountTree
 from fofoca_cli.slurm.cluster_name import cluster_name
@@ -12,7 +13,6 @@ from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
 from fofoca_cli.slurm.limit_words import format_tres
 from fofoca_cli.slurm.options.option_parser import Option, ParsedOptions, ValueMode, table_of
 from fofoca_cli.slurm.output.columns import Column, by_widths, normalize_name, print_field_names, record_table
-from node.base.terminal.streams import verbatim
 
 OPTIONS = table_of(
     values="accounts/A clusters/M format/o users/u delimiter",

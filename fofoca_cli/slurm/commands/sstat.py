@@ -6,6 +6,7 @@ from functools import partial
 lazy from concurrent.futures import ThreadPoolExecutor
 
 from fofoca.warning_kinds import as_advice
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.slurm.agent_client import AgentClient, warn
 from fofoca_cli.slurm.commands.job_containers import JobContainers, step_agents
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
@@ -18,7 +19,6 @@ from fofoca_cli.slurm.output.columns import print_field_names, record_table
 from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.slurm.step_fetcher import StepFetcher
 from node.base.errors import ClientError, NodeError
-from node.base.terminal.streams import verbatim
 lazy from fofoca_cli.slurm.commands.allocation import read_allocation
 
 OPTIONS = table_of(

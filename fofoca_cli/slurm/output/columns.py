@@ -11,9 +11,9 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import islice
 from typing import Any, NamedTuple
 
+from fofoca_cli.base.terminal.streams import verbatim
 from fofoca_cli.slurm.options.option_parser import OptionError, ParsedOptions
 from node.base.plain_text import printable
-from node.base.terminal.streams import verbatim
 
 NAMED_WIDTH = 20
 """The default width of a squeue or sinfo column that is selected by name."""

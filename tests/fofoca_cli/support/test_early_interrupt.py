@@ -34,5 +34,5 @@ def test_interrupted_import_is_quiet(tmp_path: Path, monkeypatch: pytest.MonkeyP
     (tmp_path / "worker").write_text(WORKER)
     assert interrupted(tmp_path / "squeue", "node.base.errors") == (-signal.SIGINT, "")
     for script in ("fofoca", "entry"):
-        assert interrupted(tmp_path / script, "node.host.running_release") == (130, "")
+        assert interrupted(tmp_path / script, "fofoca_cli.base.running_release") == (130, "")
     assert interrupted(tmp_path / "worker", "fofoca_cli.quick") == (130, "")
