@@ -60,10 +60,11 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
 def _add_facts(catalogue: BackupCatalogue, snapshots: ClusterSnapshots, facts: Facts) -> Facts:
     backups = [BackupShortfall(each.kind, _volume(each.key, each.reason)) for each in shortfalls.find(catalogue)]
     backups += [BackupShortfall("damaged", _volume(*damage)) for damage in catalogue.recent_damage().items()]
+    status = snapshots.status()
     return msgspec.structs.replace(
         facts,
         backups=backups,
-        snapshots=msgspec.convert(snapshots.status(), SnapshotFacts, from_attributes=True),
+        snapshots=SnapshotFacts(has_other_copy=status.has_other_copy, failure=status.failure, is_late=status.is_late),
     )
 
 

@@ -1,0 +1,4 @@
+"""Safe terminal output for the command-line programs.
+
+Start reading at `EscapedOutput` in `streams.py`, which escapes control characters.
+"""
