@@ -34,7 +34,14 @@ from scheduler.settings.store import ClusterSettings
 from tests.node.api.route_inspection import names_used
 
 ROOT = Path(__file__).parents[3]
-MODULES_WITHOUT_WORK = ("node.api.cluster.", "node.api.storage.", "node.api.tasks.", "node.api.operations.")
+MODULES_WITHOUT_WORK = (
+    "node.api.cluster.",
+    "node.api.storage.",
+    "node.api.tasks.",
+    "node.api.operations.",
+    "node.features.backup.",
+    "node.features.console.",
+)
 """These routes manage the cluster, stored data, and the processes of tasks that already run, or call other routes."""
 ROUTES_WITHOUT_WORK = {
     # They stop work.
