@@ -34,13 +34,13 @@ async def test_pending_and_finished_jobs_need_only_the_new_key_after_a_rotation(
     ledger = CountingLedger()
     async with running(ledger) as node:
         DependencyService(node.effects, lone_store(), wire.join("n1"), list, ring)
-        wire.join("previous")
+        wire.join("starting")
         jobs = [await node.submit(encrypted(ring)) for _ in range(2)]
         await node.effects.request(CancelJob(jobs[0], 0.0))
         ring.replace(NEW_KEY, OLD_KEY)
         wire.cut.add(wire.join("down").name)
-        findings = await Dependents(wire.join("n2"), lambda: ["n1", "previous", "down"]).reencrypt()
-        assert (findings.merged(), findings.silent, sorted(findings.unsupported)) == ([], ["down"], ["n2", "previous"])
+        findings = await Dependents(wire.join("n2"), lambda: ["n1", "starting", "down"]).reencrypt()
+        assert (findings.merged(), sorted(findings.silent)) == ([], ["down", "n2", "starting"])
         first, second = (node.effects.machine._parts.home.jobs[job].spec.files.secrets[0] for job in jobs)
         assert JobSecrets(KeyRing(NEW_KEY)).decrypt("ann", first) == b"value"
         assert first == second

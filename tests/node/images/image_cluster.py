@@ -6,9 +6,23 @@ from pathlib import Path
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
 from node.images.store import ImageStore
+from node.peers.dependents import QUERY_METHOD, Labels, Query
+from node.peers.rpc import Peers
 from node.store.store import Store
 from tests.node.host.folders import import_folder
 from tests.node.shell import Wire
+
+
+def serve_no_dependents(peers: Peers) -> None:
+    """Make a node report that it has no workloads, unless the test gives it a DependencyService."""
+
+    async def on_query(_sender: str, _query: Query) -> Labels:
+        return {}
+
+    async def register() -> None:
+        peers.register(QUERY_METHOD, on_query)
+
+    peers.register_later(register)
 
 
 class Cluster:
@@ -23,6 +37,7 @@ class Cluster:
     async def add(self, name: str, disk_bytes_max: int = 1 << 20) -> ImageExchange:
         store = await ImageStore.open(self.directory / name / "images", disk_bytes_max=disk_bytes_max)
         peers = self.wire.join(name)
+        serve_no_dependents(peers)
         others = lambda: [node for node in self.nodes if node != name]  # noqa: E731
         names = ImageNames(Store(None, peers, others))
         self.nodes[name] = ImageExchange(store, names, peers, others, homes=lambda: self.homes)

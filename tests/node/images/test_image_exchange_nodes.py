@@ -22,6 +22,7 @@ from node.images.transfer import READ_METHOD
 from node.peers.method import BYTES, Method
 from node.store.store import Store
 from tests.node.host.folders import import_folder
+from tests.node.images.image_cluster import serve_no_dependents
 from tests.node.images.packing import docker_archive, entry, tar
 from tests.node.shell import Wire
 
@@ -38,6 +39,7 @@ class Cluster:
         store = await ImageStore.open(self.directory / name / "images")
         peers = self.wire.join(name)
         others = lambda: [node for node in self.nodes if node != name]  # noqa: E731
+        serve_no_dependents(peers)
         self.nodes[name] = ImageExchange(store, ImageNames(Store(None, peers, others)), peers, others)
         return self.nodes[name]
 
