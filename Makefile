@@ -20,8 +20,9 @@ check: setup ## Run ruff, mypy and the checks of the C code
 	@$(BIN)/clang-format --dry-run --Werror $(C_SOURCES)
 	@$(BIN)/python -m node.containers.runtime.programs --check
 
+# Simulations use virtual time, so the steps that wait or use only one core can run beside them.
 test-ci: ## Run make test, the simulations and one real path for each feature
-	@.ci/make-each setup test check-systems docs packages-for-tests $(CI_PARTS)
+	@.ci/make-each setup test '-j2 -k test-simulations packages-for-tests check-systems docs' test-real-paths
 
 test-release: ## Run all other tests, which takes hours (needs root)
 	@.ci/make-each $(RELEASE_PARTS)
