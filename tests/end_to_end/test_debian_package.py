@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from node.base.version import version
-from tests.end_to_end.booted_copy import BootedCopy
+from tests.end_to_end.booted_copy import DATA, BootedCopy
 from tests.end_to_end.built_packages import MARKS, built_deb
 from tests.upgrade import released
 
@@ -97,7 +97,7 @@ def packages(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> Packages:
 @pytest.fixture(scope="module")
 def host(packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedCopy]:
     directory = tmp_path_factory.mktemp("host")
-    host = BootedCopy(directory, f"fofoca-package-{os.getpid()}", packages.directory)
+    host = BootedCopy(directory, f"fofoca-package-{os.getpid()}", packages.directory, extra_config=DATA)
     try:
         host.boot()
         yield host
@@ -154,9 +154,7 @@ def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packag
     assert state(host) == "enabled active"
     assert packages.present.startswith(version())
     assert host.ok("fofoca version") == f"fofoca {packages.present}\n"
-    warning, output = host.ok("fofoca run --image busybox -- echo hello").split("\n", 1)
-    assert warning.startswith("fofoca: warning: image busybox is ignored:"), "this host allows no containers"
-    assert output == "hello\n"
+    assert host.ok("fofoca run --image busybox -- echo hello 2>/dev/null") == "hello\n"
     assert "1 upgraded" in host.ok(f"apt-get install --dry-run /mnt/{packages.newer}.deb")
 
 
@@ -222,4 +220,6 @@ def test_removal_stops_containers_and_purge_spares_data_in_use(node: BootedCopy)
     assert (refused.code, "uses /var/lib/fofoca" in refused.text) == (1, True), refused.text
     node.ok(f"{data_exists} && dpkg --purge fofoca")
     of_other_tests = "-path '/var/lib/fofoca-lab*' -prune -o -path '/var/lib/fofoca-bench.*' -prune"
-    assert node(f"find /etc /run /var/lib /usr/lib {of_other_tests} -o -name '*fofoca*' -print").text == ""
+    left = node(f"find /etc /run /var/lib /usr/lib {of_other_tests} -o -name '*fofoca*' -print").text
+    assert left == "/var/lib/fofoca\n", "this directory is a mount"
+    assert node.ok("ls -A /var/lib/fofoca") in ("", "snapshots\n")

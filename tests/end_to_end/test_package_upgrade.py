@@ -28,7 +28,7 @@ RUNNING_ETCD_VERSION = "/proc/$(pgrep --exact etcd)/exe --version"
 PASSPHRASE = "--passphrase-file /root/passphrase"
 BATCH_SCRIPT = "echo started; cat gate; srun echo step; squeue --noheader --format=%j"
 WAITING_COMMANDS = """mkfifo srun.gate
-(srun --mem=64M -w n1 sh -c "echo started; cat srun.gate"; echo exited $?) >srun.out 2>&1 </dev/null &
+(srun -J waiting --mem=64M -w n1 cat srun.gate; echo exited $?) >srun.out 2>&1 </dev/null &
 (fofoca wait $(squeue --noheader --name=batch --format=%i); echo exited $?) >wait.out 2>&1 </dev/null &"""
 START_OWN_AGENT = """
 printf '[node]\\nname = "own"\\ndata_dir = "/tmp/own"\\n[gossip]\\nport = 7999\\n[api]\\nport = 8999\\n' >/tmp/own.toml
@@ -96,7 +96,7 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
         first.ok(f"""su - ana -c 'mkfifo gate; sbatch -J batch --mem=128M -w n1 -o out --wrap="{BATCH_SCRIPT}"'""")
         wait_for_output(first, "cat /home/ana/out", "started")
         first.ok(f"su - ana -c '{WAITING_COMMANDS}'")
-        wait_for_output(first, "cat /home/ana/srun.out", "started")
+        wait_for_output(first, "su - ana -c 'squeue --format=%j'", "waiting")
         python = first.ok("realpath /usr/lib/fofoca/bin/python3").strip()
         yield OldCluster(machines, jobs, held_job, spare, python)
 
