@@ -2,8 +2,8 @@
 
     python benchmarks/functions/conformance.py [PATH/test_concurrent_futures.py] [unittest options]
 
-Requires Python 3.11 and a running lab. Without a path, the tests are downloaded with Debian 12's package
-libpython3.11-testsuite. Some of them assume that a call starts within a second, so use an idle machine.
+Requires a running lab and Python's `test.support`. Without a path, the tests are downloaded with Debian 12's
+package libpython3.11-testsuite. Some of them assume that a call starts within a second, so use an idle machine.
 
 The classes for deadlocks, failing initializers and the shutdown of processes are omitted. They inspect the processes
 of a pool, or expect one crash to break it.

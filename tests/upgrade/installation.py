@@ -46,8 +46,7 @@ class Installation:
             "FOFOCA_LAB": lab,
             "ACCOUNT": account,
         }
-        # The tests' own interpreter may be private to root. The dependencies need the same minor version.
-        interpreter = shutil.which(f"python3.{sys.version_info.minor}", path=os.defpath) or sys.executable
+        interpreter = os.path.realpath(sys.executable)  # A link may lead through /root.
         subprocess.run([interpreter, "-m", "venv", "--without-pip", directory], check=True)
         (packages,) = directory.glob("lib/*/site-packages")
         (packages / "release.pth").write_text(f"{code}\n{sysconfig.get_path('purelib')}\n")

@@ -19,7 +19,7 @@ class _ClassAttributes:
 
     def __iter__(self) -> Iterator[str]:
         names = [name for name, value in vars(self._owner).items() if not hasattr(type(value), "__get__")]
-        # Since Python 3.13, loading the class again deletes special attributes such as `__firstlineno__`.
+        # Loading the class again deletes special attributes such as `__firstlineno__`.
         return (name for name in names if not name.startswith("__"))
 
     def __getitem__(self, name: str) -> object:

@@ -201,7 +201,7 @@ def _tight_limits() -> str:
     options = []
     for option, (kind, minimum) in minimums.items():
         soft_limit, _ = resource.getrlimit(kind)
-        if 0 <= soft_limit < minimum:  # RLIM_INFINITY is negative before Python 3.15.
+        if soft_limit < minimum:
             options.append(option)
     return " ".join(options)
 

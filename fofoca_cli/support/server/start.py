@@ -69,7 +69,7 @@ def _original_environment() -> dict[bytes, bytes]:
 def _has_tight_limits() -> bool:
     for kind, minimum in LIMITS_MIN.items():
         soft_limit, _ = resource.getrlimit(kind)
-        if 0 <= soft_limit < minimum:  # RLIM_INFINITY is negative before Python 3.15.
+        if soft_limit < minimum:
             return True
     return False
 

@@ -331,7 +331,7 @@ def _start(argv: list[str], size: tuple[int, int]) -> tuple[int, int, list[int]]
         os.set_blocking(fd, False)
         if not has_terminal:  # larger pipes save round trips; the kernel may refuse
             with Suppressed(OSError):
-                fcntl.fcntl(fd, 1031, PIPE_BYTES)  # F_SETPIPE_SZ, which is named only since Python 3.10
+                fcntl.fcntl(fd, fcntl.F_SETPIPE_SZ, PIPE_BYTES)
     return pid, parent_fds[0], list(parent_fds[1:])
 
 

@@ -1,4 +1,4 @@
-"""Python reports an unlimited resource as -1 until 3.14, and as the largest unsigned number since 3.15."""
+"""Python reports an unlimited resource as the largest unsigned number, which Fofoca stores as -1."""
 
 import resource
 
@@ -9,11 +9,10 @@ from node.containers.runtime.limits import hard_maximum
 from scheduler.model.spec.limits import UNLIMITED
 
 
-@pytest.fixture(params=[-1, 2**64 - 1], autouse=True)
-def only_open_files_are_limited(request, monkeypatch):
+@pytest.fixture(autouse=True)
+def only_open_files_are_limited(monkeypatch):
     limits = {resource.RLIMIT_NOFILE: (1024, 4096)}
-    monkeypatch.setattr(resource, "RLIM_INFINITY", request.param)
-    monkeypatch.setattr(resource, "getrlimit", lambda kind: limits.get(kind, (request.param, request.param)))
+    monkeypatch.setattr(resource, "getrlimit", lambda kind: limits.get(kind, (resource.RLIM_INFINITY,) * 2))
 
 
 def test_node_has_no_maximum_for_an_unlimited_resource():
