@@ -24,11 +24,11 @@ from scheduler.core.records import (
 from scheduler.migrations.specs import upgrade
 from scheduler.model.actions import Put
 from scheduler.model.encoding import UNCONVERTED
-from scheduler.model.job import JobRecord, JobSpec
+from scheduler.model.job import JobRecord, JobSpec, State
 from scheduler.model.schedule import ScheduleEntry
 from scheduler.model.service import ServiceEntry
 from scheduler.model.site import SiteRecord
-from scheduler.model.task import PreviousAttempt, State, TaskRecord
+from scheduler.model.task import PreviousAttempt, TaskRecord
 
 FORMAT = 11
 """The cluster version from which no agent writes the forms that are converted here. Raise it with a new conversion."""
