@@ -172,8 +172,8 @@ def write(
         sections["host"] |= {"admin_uid": NOBODY}
         homes = layout.homes_directory()
         homes.mkdir(mode=0o700, parents=True, exist_ok=True)
-        sections["files"] = {"own_volumes_bytes": OWN_VOLUMES_BYTES} if is_in_memory(Path(node.data)) else {}
-        sections["files"]["volumes"] = {"homes": f"{homes}:rw,create"}
+        quota = {"own_volumes_bytes": OWN_VOLUMES_BYTES} if is_in_memory(Path(node.data)) else {}
+        sections["files"] = {**quota, "volumes": {"homes": f"{homes}:rw,create"}}
     for name, defaults in _defaults(runtime).items():
         sections[name] = defaults | sections.get(name, {})
     first_start(node).touch()

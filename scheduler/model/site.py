@@ -54,7 +54,7 @@ class SiteStep(enum.StrEnum):
 
 _P = SitePhase
 _S = SiteStep
-TRANSITIONS: frozendict[tuple[SitePhase, SiteStep], SitePhase] = frozendict(
+TRANSITIONS = frozendict[tuple[SitePhase, SiteStep], SitePhase](
     {
         (_P.ASLEEP, _S.START): _P.STARTING,
         (_P.STARTING, _S.READY): _P.AWAKE,

@@ -205,7 +205,7 @@ def test_frequent_commands_do_not_import_click() -> None:
 def test_jobs_and_submit_do_not_import_cluster_models() -> None:
     show = "import sys; from fofoca_cli.commands import jobs, submit; print(*sys.modules)"
     done = subprocess.run([sys.executable, "-c", show], capture_output=True, text=True, check=True)
-    assert not {"msgspec", "scheduler.model.job", "rich", "trio", "ssl"} & set(done.stdout.split())
+    assert not {"chardet", "msgspec", "scheduler.model.job", "rich", "trio", "ssl"} & set(done.stdout.split())
 
 
 @pytest.mark.parametrize("words", [[], ["jobs", "--help"], ["jobs", "x"], ["version", "x"], ["submit", "true"]])
