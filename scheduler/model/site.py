@@ -54,29 +54,28 @@ class SiteStep(enum.StrEnum):
 
 _P = SitePhase
 _S = SiteStep
-TRANSITIONS = frozendict[tuple[SitePhase, SiteStep], SitePhase](
-    {
-        (_P.ASLEEP, _S.START): _P.STARTING,
-        (_P.STARTING, _S.READY): _P.AWAKE,
-        (_P.STARTING, _S.BREAK): _P.BROKEN,
-        (_P.STARTING, _S.STOP): _P.LEAVING,
-        (_P.AWAKE, _S.LOSE): _P.STARTING,
-        (_P.AWAKE, _S.FREEZE): _P.FREEZING,
-        (_P.AWAKE, _S.STOP): _P.LEAVING,
-        (_P.FREEZING, _S.FROZE): _P.FROZEN,
-        (_P.FREEZING, _S.FAILED_TO_FREEZE): _P.AWAKE,
-        (_P.FREEZING, _S.LOSE): _P.STARTING,
-        (_P.FREEZING, _S.STOP): _P.LEAVING,
-        (_P.FROZEN, _S.THAW): _P.THAWING,
-        (_P.FROZEN, _S.LOSE): _P.STARTING,
-        (_P.FROZEN, _S.STOP): _P.LEAVING,
-        (_P.THAWING, _S.THAWED): _P.AWAKE,
-        (_P.THAWING, _S.LOSE): _P.STARTING,
-        (_P.THAWING, _S.STOP): _P.LEAVING,
-        (_P.BROKEN, _S.RECOVER): _P.ASLEEP,
-        **{(phase, _S.ENDED): _P.ASLEEP for phase in _P if phase not in (_P.ASLEEP, _P.BROKEN)},
-    }
-)
+_TRANSITIONS: dict[tuple[SitePhase, SiteStep], SitePhase] = {
+    (_P.ASLEEP, _S.START): _P.STARTING,
+    (_P.STARTING, _S.READY): _P.AWAKE,
+    (_P.STARTING, _S.BREAK): _P.BROKEN,
+    (_P.STARTING, _S.STOP): _P.LEAVING,
+    (_P.AWAKE, _S.LOSE): _P.STARTING,
+    (_P.AWAKE, _S.FREEZE): _P.FREEZING,
+    (_P.AWAKE, _S.STOP): _P.LEAVING,
+    (_P.FREEZING, _S.FROZE): _P.FROZEN,
+    (_P.FREEZING, _S.FAILED_TO_FREEZE): _P.AWAKE,
+    (_P.FREEZING, _S.LOSE): _P.STARTING,
+    (_P.FREEZING, _S.STOP): _P.LEAVING,
+    (_P.FROZEN, _S.THAW): _P.THAWING,
+    (_P.FROZEN, _S.LOSE): _P.STARTING,
+    (_P.FROZEN, _S.STOP): _P.LEAVING,
+    (_P.THAWING, _S.THAWED): _P.AWAKE,
+    (_P.THAWING, _S.LOSE): _P.STARTING,
+    (_P.THAWING, _S.STOP): _P.LEAVING,
+    (_P.BROKEN, _S.RECOVER): _P.ASLEEP,
+    **{(phase, _S.ENDED): _P.ASLEEP for phase in _P if phase not in (_P.ASLEEP, _P.BROKEN)},
+}
+TRANSITIONS = frozendict(_TRANSITIONS)
 
 
 def next_phase(phase: SitePhase, step: SiteStep) -> SitePhase:
