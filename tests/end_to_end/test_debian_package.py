@@ -11,7 +11,7 @@ from typing import NamedTuple
 import pytest
 
 from node.base.version import version
-from tests.end_to_end.booted_copy import DATA, BootedCopy
+from tests.end_to_end.booted_copy import BootedCopy
 from tests.end_to_end.built_packages import MARKS, built_deb
 from tests.upgrade import released
 
@@ -26,11 +26,19 @@ data_dir = "/tmp/own/data"
 port = 7999
 [api]
 port = 8999
+[runtime]
+kind = "process"
 END
 setsid fofoca agent --config /tmp/own/agent.toml >/tmp/own/log 2>&1 </dev/null &
 echo $! >/tmp/own/pid
 until grep -q ready /tmp/own/log; do sleep 0.1; done
 """
+CONFIGURE = """
+mkdir -m 750 /etc/fofoca && cd /etc/fofoca && umask 077
+head --bytes 32 /dev/urandom | base64 >cluster.key
+printf '[cluster]\\nkey_file = "/etc/fofoca/cluster.key"\\n[runtime]\\nkind = "process"\\n' >agent.toml
+"""
+"""The copy can run no containers. test_bundled_package.py tests the configuration that the package creates."""
 OPERATORS_ETCD = """
 printf '[Service]\\nExecStart=/bin/sleep infinity\\n[Install]\\nWantedBy=multi-user.target\\n' \\
     >/etc/systemd/system/etcd.service
@@ -97,9 +105,10 @@ def packages(tree: Path, tmp_path_factory: pytest.TempPathFactory) -> Packages:
 @pytest.fixture(scope="module")
 def host(packages: Packages, tmp_path_factory: pytest.TempPathFactory) -> Iterator[BootedCopy]:
     directory = tmp_path_factory.mktemp("host")
-    host = BootedCopy(directory, f"fofoca-package-{os.getpid()}", packages.directory, extra_config=DATA)
+    host = BootedCopy(directory, f"fofoca-package-{os.getpid()}", packages.directory)
     try:
         host.boot()
+        host.ok(CONFIGURE)
         yield host
     finally:
         host.kill()
@@ -154,13 +163,13 @@ def test_installed_package_runs_job_and_can_be_upgraded(host: BootedCopy, packag
     assert state(host) == "enabled active"
     assert packages.present.startswith(version())
     assert host.ok("fofoca version") == f"fofoca {packages.present}\n"
-    assert host.ok("fofoca run --image busybox -- echo hello 2>/dev/null") == "hello\n"
+    assert host.ok("fofoca run -- echo hello 2>/dev/null") == "hello\n"
     assert "1 upgraded" in host.ok(f"apt-get install --dry-run /mnt/{packages.newer}.deb")
 
 
 def test_upgrade_preserves_tasks_and_manual_configuration(node: BootedCopy, packages: Packages) -> None:
     node.ok("echo '# by hand' >>/etc/fofoca/agent.toml")
-    job = node.ok("fofoca submit --image busybox -- sleep 1000 2>/dev/null").strip()
+    job = node.ok("fofoca submit -- sleep 1000 2>/dev/null").strip()
     node.ok("until pgrep -f '[s]leep 1000' >/tmp/task; do sleep 0.1; done")
     upgrade(node, packages)
     assert (state(node), node.ok("tail -n 1 /etc/fofoca/agent.toml")) == ("enabled active", "# by hand\n")
@@ -212,7 +221,7 @@ def test_removal_succeeds_without_a_working_python(node: BootedCopy) -> None:
 
 
 def test_removal_stops_containers_and_purge_spares_data_in_use(node: BootedCopy) -> None:
-    node.ok("fofoca submit --image busybox -- sleep 4321; until pgrep -f '[s]leep 4321'; do sleep 0.1; done")
+    node.ok("fofoca submit -- sleep 4321; until pgrep -f '[s]leep 4321'; do sleep 0.1; done")
     node.ok("dpkg --remove fofoca")
     assert node("pgrep -f '[s]leep 4321'").text == ""
     data_exists = "test -s /etc/fofoca/cluster.key && test -s /var/lib/fofoca/ledger.db"
@@ -221,5 +230,5 @@ def test_removal_stops_containers_and_purge_spares_data_in_use(node: BootedCopy)
     node.ok(f"{data_exists} && dpkg --purge fofoca")
     of_other_tests = "-path '/var/lib/fofoca-lab*' -prune -o -path '/var/lib/fofoca-bench.*' -prune"
     left = node(f"find /etc /run /var/lib /usr/lib {of_other_tests} -o -name '*fofoca*' -print").text
-    assert left == "/var/lib/fofoca\n", "this directory is a mount"
-    assert node.ok("ls -A /var/lib/fofoca") in ("", "snapshots\n")
+    assert left in ("", "/var/lib/fofoca\n")
+    assert node("ls -A /var/lib/fofoca 2>/dev/null").text in ("", "snapshots\n")
