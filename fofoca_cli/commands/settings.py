@@ -255,24 +255,24 @@ def _fields_of(setting: Mapping[str, object]) -> dict[str, Any]:
     return {field: value for field, value in setting.items() if field not in ("kind", "name")}
 
 
-def parse_fields(name: str, fields: Iterable[str]) -> dict[str, Any]:
+def parse_fields(name: str, arguments: Iterable[str]) -> dict[str, Any]:
     """Parse the FIELD=VALUE arguments for the setting KIND/NAME."""
-    values: dict[str, Any] = {}
-    for text in fields:
+    fields: dict[str, Any] = {}
+    for text in arguments:
         field, value = _parse_field(text)
         if field in SHORTHANDS and value == 0:
             limit = SHORTHANDS[field]
             raise CommandError(f"{text!r} is ambiguous. Use {limit}= for no limit, or {limit}=0 to allow nothing.")
         if field == "resources_max" and value:
-            value = (values.get(field) or {}) | value
-        values[field] = value
+            value = (fields.get(field) or {}) | value
+        fields[field] = value
     if name.startswith("gateway/"):  # Its fields have the names and the units of the configuration file.
-        for field, value in values.items():
+        for field, value in fields.items():
             if isinstance(value, str) and field.endswith(("_s", "_bytes_max")):
-                values[field] = _parse_amount(field, field, value)
-    if name.startswith("partition/") and values.get("qos"):  # Other kinds have a list.
-        values["qos"] = ",".join(values["qos"])
-    return values
+                fields[field] = _parse_amount(field, field, value)
+    if name.startswith("partition/") and fields.get("qos"):  # Other kinds have a list.
+        fields["qos"] = ",".join(fields["qos"])
+    return fields
 
 
 def _parse_field(text: str) -> tuple[str, Any]:

@@ -248,7 +248,7 @@ def _set_resources(fields: Fields, field: str, word: str, text: str) -> None:
         fields[field] = amounts
 
 
-def with_fields(fields: Fields, imported: Mapping[str, Any]) -> Fields:
+def with_fields(fields: Fields, imported: Fields) -> Fields:
     """Return a setting with imported fields. The limits on resources that the import does not name remain."""
     totals = fields.get("resources_max", {}) | imported.get("resources_max", {})
     return {**fields, **imported, **({"resources_max": totals} if totals else {})}
