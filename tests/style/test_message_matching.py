@@ -17,6 +17,9 @@ ADAPTER = "scheduler/model/reason_tags.py"
 TEXT_METHODS = {"startswith", "endswith", "partition", "rpartition", "split", "rsplit", "find", "index"}
 PATTERN_METHODS = {"match", "fullmatch", "search", "findall", "finditer", "sub"}
 ALLOWED = {
+    # The stored texts of earlier releases.
+    "scheduler/migrations/rows.py": {"_CANCELLED_BY", "_NEVER_SATISFIED", "_PREEMPTED"},
+    "node/features/backup/volumes/earlier_formats.py": {"cannot move the repository"},
     # The messages of other programs.
     "node/images/registry/client.py": {"CERTIFICATE_VERIFY_FAILED", "SSL"},
     "node/containers/runtime/lxc/shared_network.py": {"File exists"},
