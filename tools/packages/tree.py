@@ -1,7 +1,6 @@
 """Assemble the tree of files that all formats install."""
 
 import gzip
-import os
 import shutil
 import sys
 from dataclasses import dataclass
@@ -99,7 +98,7 @@ def _add_former_paths(tree: Tree) -> None:
     prefix = tree.root / PREFIX
     (prefix / "bin/python3.13").symlink_to(interpreter.NAME)
     for python in FORMER_PYTHONS:
-        copy(PACKAGING / "host/former-python", prefix / "lib" / python / "site-packages/node/__init__.py")
+        copy(PACKAGING / "host/former-python", prefix / f"lib/{python}/site-packages/node/__init__.py")
 
 
 def _add_command(tree: Tree) -> None:
@@ -140,7 +139,6 @@ def _add_documentation(tree: Tree) -> None:
     for name in ("docs", "examples"):
         shutil.copytree(CHECKOUT / name, pages / name, ignore=shutil.ignore_patterns("__pycache__"))
     run("chmod", "-R", "u=rwX,go=rX", pages)
-    os.symlink("docs/reference/configuration.md", pages / "config.md")  # Release 0.2's agent.toml names this path.
     write(tree.root / LICENCES / "VERSIONS", _version_list(tree))
     copy(PACKAGING / "host/NOTICE", tree.root / LICENCES / "NOTICE")
 
