@@ -444,10 +444,6 @@ class Assembly:
         sites = self._sites(base, driver, home, sessions, record, homes, nursery)
         node_services = NodeServices(self._name, driver, self._service_control(home, base), base.network)
         access = self._cluster_access(base, machine, node_services)
-        config = self._config
-        notifier = Notifier(
-            self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs, access
-        )
         handlers = ActionHandlers(
             runner=runner,
             memory=memory,
@@ -460,7 +456,7 @@ class Assembly:
             publish=GossipThrottle(base.gossip.set_state, nursery).publish,
             set_timelines=base.members.set_timelines,
             events=base.events.local,
-            notifier=notifier,
+            notifier=self._notifier(machine, access),
             hosts=base.hosts,
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
@@ -482,7 +478,7 @@ class Assembly:
             meter=meter,
             memory=memory,
             disk=self.containers.disk_watch(base, services.output),
-            notifier=notifier,
+            notifier=handlers.notifier,
             load=LoadHistory(self._directory.load, machine, base.gossip),
             hourly_usage=hourly_usage,
             files=files,
@@ -542,6 +538,10 @@ class Assembly:
         """Return the subnets of all of this node's container networks."""
         links = base.network.links.values() if base.network is not None else ()
         return tuple(str(ip_interface(gateway).network) for gateways in links for gateway in gateways)
+
+    def _notifier(self, machine: Scheduler, access: ClusterAccess) -> Notifier:
+        config = self._config
+        return Notifier(self._directory.notices, config.notify, config.cluster.name, machine.spec, machine.jobs, access)
 
     def _cluster_access(self, base: BaseParts, machine: Scheduler, services: NodeServices) -> ClusterAccess:
         return ClusterAccess(
