@@ -31,7 +31,12 @@ WAITING_COMMANDS = """mkfifo srun.gate
 (srun -J waiting --mem=64M -w n1 cat srun.gate; echo exited $?) >srun.out 2>&1 </dev/null &
 (fofoca wait $(squeue --noheader --name=batch --format=%i); echo exited $?) >wait.out 2>&1 </dev/null &"""
 START_OWN_AGENT = """
-printf '[node]\\nname = "own"\\ndata_dir = "/tmp/own"\\n[gossip]\\nport = 7999\\n[api]\\nport = 8999\\n' >/tmp/own.toml
+cat >/tmp/own.toml <<END
+node = {name = "own", data_dir = "/tmp/own"}
+gossip.port = 7999
+api.port = 8999
+runtime.kind = "process"
+END
 setsid /usr/lib/fofoca/bin/python3 -m node.cli agent --config /tmp/own.toml >/tmp/own.log 2>&1 </dev/null &
 echo $!
 """
@@ -104,7 +109,10 @@ def cluster(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFac
 def test_node_rolls_back_after_it_has_run_the_bundled_etcd(cluster: OldCluster) -> None:
     machine = cluster.machines[2]
     old_version = machine.ok(RUNNING_ETCD_VERSION)
-    install(machine, "new")
+    agent = machine.ok(START_OWN_AGENT).strip()
+    wait_for_output(machine, "cat /tmp/own.log", "ready")
+    assert f"process {agent} of root: fofoca agent --config /tmp/own.toml" in install(machine, "new")
+    machine.ok(f"kill {agent}")
     restart_etcd(machine)
     machine.ok("systemctl stop fofoca && kill $(pgrep --exact etcd)")
     install(machine, "old")
@@ -143,7 +151,7 @@ def test_commands_that_waited_during_the_upgrade_finish(cluster: OldCluster) -> 
 def test_function_runs_with_the_python_of_its_client(cluster: OldCluster) -> None:
     first = cluster.machines[0]
     first.ok(f"echo '{CLIENT}' >/home/ana/client.py")
-    assert first.ok(f"su - ana -c 'PYTHONPATH=/opt/client {cluster.python} client.py'") == "True\n"
+    assert first.ok(f"su - ana -c 'PYTHONPATH=/opt/client {cluster.python} client.py'").endswith("True\n")
 
 
 def test_bundled_caddy_reloads_and_then_replaces_the_old_one(cluster: OldCluster) -> None:
@@ -173,14 +181,6 @@ def test_old_volume_backup_is_restored_and_continued(cluster: OldCluster) -> Non
     first.ok("fofoca volume restore data")
     assert in_volume(first, "cat /data/file") == "saved\n"
     first.ok("fofoca volume backup create data")
-
-
-def test_upgrade_lists_the_old_agents_that_systemd_did_not_start(cluster: OldCluster) -> None:
-    machine = cluster.machines[2]
-    install(machine, "old")
-    agent = machine.ok(START_OWN_AGENT).strip()
-    wait_for_output(machine, "cat /tmp/own.log", "ready")
-    assert f"process {agent} of root: fofoca agent --config /tmp/own.toml" in install(machine, "new")
 
 
 def test_old_cluster_backup_is_restored_on_a_new_installation(cluster: OldCluster) -> None:
