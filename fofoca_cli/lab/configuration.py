@@ -19,7 +19,7 @@ from fofoca_cli.lab import layout
 from fofoca_cli.lab.host_process import HOSTS
 from fofoca_cli.lab.state import LabNode
 from node.base.own_modules import RUN_MODULE
-from node.config import reference
+from node.config import writing
 from node.config.new_host import new_host_config
 from node.host.accounts import NOBODY
 from node.host.mounts.memory_storage import is_in_memory
@@ -191,7 +191,7 @@ def shape_of(node: LabNode) -> NodeShape:
 
 def _defaults(runtime: str) -> dict[str, dict[str, Any]]:
     """Return the settings of a new host that this machine can provide."""
-    tables = reference.to_tables(new_host_config())
+    tables = writing.to_tables(new_host_config())
     if runtime != "lxc":
         del tables["host"]
     if runtime != "lxc" or not _has_high_ids():

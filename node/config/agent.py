@@ -1,7 +1,7 @@
 """Load and validate the agent's TOML configuration.
 
 Each setting is declared once, with its meaning, trade-off, default and bounds. docs/reference/configuration.md is
-generated from these declarations by node/config/reference.py. An invalid setting raises InvalidConfig, whose
+generated from these declarations by tools/generate/. An invalid setting raises InvalidConfig, whose
 one-line message names the setting, its value and the valid values.
 """
 

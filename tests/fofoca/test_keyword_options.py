@@ -16,15 +16,15 @@ from fofoca.job_body import job_body
 from fofoca.job_options import FIELDS
 from fofoca.keyword_errors import naming_keywords
 from fofoca.steps import Operation, Sleep
-from fofoca_cli import python_options
 from fofoca_cli.job_body import body_of
 from node.api.schema.job_schema import read_submission
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 from scheduler.model.spec.life import SIGNALS
+from tools.generate import python_options
 
 
 def test_generated_options_are_up_to_date() -> None:
-    """`python -m fofoca_cli.manual` regenerates the module."""
+    """`python -m tools.generate` regenerates the module."""
     assert python_options.MODULE.read_text() == python_options.source()
 
 

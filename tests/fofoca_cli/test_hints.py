@@ -11,9 +11,9 @@ import pytest
 
 from fofoca_cli import suggestions
 from fofoca_cli.commands.exec import CHANGE_DIRECTORY
-from fofoca_cli.manual import commands
 from fofoca_cli.program import program
 from node.base.errors import ApiProblem
+from tools.generate.command_reference import commands
 
 ROOT = Path(__file__).parents[2]
 INVOCATION = re.compile(r"(?:`|[Rr]un:? |^ *)fofoca ((?:--?)?[a-z][^`\n]*)", re.MULTILINE)

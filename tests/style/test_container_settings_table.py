@@ -6,13 +6,13 @@ from pathlib import Path
 
 import msgspec
 
-from fofoca_cli import manual
 from scheduler.model.job import JobSpec
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.life import Life
 from scheduler.model.spec.limits import Limits
 from scheduler.model.spec.networking import Networking
 from scheduler.model.spec.security import Security
+from tools.generate import command_reference
 
 ROOT = Path(__file__).parents[2]
 TABLES = (ROOT / "node/containers/README.md").read_text()
@@ -44,7 +44,7 @@ def test_every_documented_container_setting_names_an_existing_test() -> None:
 def test_every_documented_container_option_is_a_submit_option() -> None:
     options = {
         name
-        for path, command in manual.commands()
+        for path, command in command_reference.commands()
         if path == "submit"
         for param in command.params
         for name in param.opts

@@ -4,10 +4,10 @@ import re
 
 import click
 
-from fofoca_cli import manual
 from fofoca_cli.options.job import groups
 from fofoca_cli.program import program
 from tests.style.pages import ROOT, anchors
+from tools.generate import command_reference
 
 PAGES = [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "examples").rglob("*.md")]
 FRONT = (
@@ -20,13 +20,13 @@ FRONT = (
 
 
 def test_cli_reference_is_up_to_date() -> None:
-    """`python -m fofoca_cli.manual` regenerates docs/reference/cli.md."""
-    assert (ROOT / "docs/reference/cli.md").read_text() == manual.markdown()
+    """`python -m tools.generate` regenerates docs/reference/cli.md."""
+    assert (ROOT / "docs/reference/cli.md").read_text() == command_reference.markdown()
 
 
 def test_every_command_and_option_is_in_cli_reference() -> None:
-    text = manual.markdown()
-    for path, command in manual.commands():
+    text = command_reference.markdown()
+    for path, command in command_reference.commands():
         assert f"### `fofoca {path}`\n" in text
         for parameter in command.params:
             if isinstance(parameter, click.Option) and not parameter.hidden:
@@ -38,7 +38,7 @@ def test_help_of_every_job_option_is_in_a_reference() -> None:
     text = "".join((ROOT / "docs/reference" / page).read_text() for page in ("cli.md", "job-options.md", "http-api.md"))
     text = text.replace(r"\|", "|")
     job_options = {name for names in groups().values() for name in names}
-    for option in dict(manual.commands())["submit"].params:
+    for option in dict(command_reference.commands())["submit"].params:
         if isinstance(option, click.Option) and option.name in job_options:
             description, _, _ = (option.help or "").partition("[default:")
             assert " ".join(description.split()) in text, option.opts

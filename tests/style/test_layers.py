@@ -39,8 +39,7 @@ ORDER = {
     "node/features": "backup | console | ingress",
     "node/gateway": "sites < proxy",
     "fofoca_cli/slurm": ". < options < output | site_import < commands",
-    "node/api": """schema < framework < storage | tasks < jobs < workloads < cluster | operations
-        < client_code""",
+    "node/api": """schema < framework < storage | tasks < jobs < workloads < cluster | operations""",
 }
 # These directories belong to the `fofoca` command, whose other modules are directly in its package.
 COMMAND_PARTS = {f"fofoca_cli/{name}" for name in ("commands", "compose", "lxc_import", "options", "sim")}

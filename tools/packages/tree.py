@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from node.containers.runtime import command_launcher
+from tools.generate import manual_page
 from tools.packages import interpreter, lxc, native, pmix
 from tools.packages.common import (
     CHECKOUT,
@@ -129,8 +130,7 @@ def _add_host_files(tree: Tree) -> None:
 
 def _add_documentation(tree: Tree) -> None:
     python = (tree.root / PREFIX / "bin/python3", "-I")
-    manual_page = run(*python, "-m", "fofoca_cli.manual_page")
-    write(tree.root / "usr/share/man/man1/fofoca.1.gz", gzip.compress(manual_page.encode(), mtime=0))
+    write(tree.root / "usr/share/man/man1/fofoca.1.gz", gzip.compress(manual_page.page().encode(), mtime=0))
     completion = run(*python, tree.root / "usr/bin/fofoca", "completion", "bash")
     write(tree.root / "usr/share/bash-completion/completions/fofoca", completion)
     pages = tree.root / DOCUMENTATION

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from node.base.errors import InvalidValue, NodeError
 from node.base.notation.toml_files import read_toml
-from node.config import agent, reference
+from node.config import agent, writing
 from node.config.addresses import split_address
 from node.config.agent import AgentConfig
 from node.config.host import LOGIN, SANDBOX
@@ -87,7 +87,7 @@ def current_config(path: Path) -> AgentConfig:
     if _has_run(config) or is_member(config):
         return config
     tables = read_toml(path)
-    for name, defaults in reference.to_tables(new_host_config()).items():
+    for name, defaults in writing.to_tables(new_host_config()).items():
         tables[name] = defaults | tables.get(name, {})
     return agent.from_tables(tables)
 
@@ -204,7 +204,7 @@ def write(path: Path, existing: AgentConfig, name: str | None, address: str, wel
     if welcome.keys:
         write_key(key_file, welcome.keys)
     _save_former(path)
-    write_durably(path, (HEADER + reference.to_toml(config)).encode(), mode=0o644)
+    write_durably(path, (HEADER + writing.to_toml(config)).encode(), mode=0o644)
 
 
 def write_key(path: Path, keys: str) -> None:

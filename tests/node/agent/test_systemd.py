@@ -9,9 +9,9 @@ import click
 import pytest
 import trio
 
-from fofoca_cli import manual
 from node.agent.systemd import ServiceManager
 from node.peers.joining import host_setup
+from tools.generate import command_reference
 
 UNITS = [Path(host_setup.__file__).with_name(name) for name in host_setup.UNITS]
 
@@ -54,7 +54,7 @@ def test_units_invoke_existing_commands(path: Path) -> None:
     unit = configparser.ConfigParser(interpolation=None, strict=False)
     unit.optionxform = str
     unit.read(path)
-    commands = dict(manual.commands())
+    commands = dict(command_reference.commands())
     called = [value.split() for key, value in unit["Service"].items() if key.startswith("Exec") and "fofoca" in value]
     assert called
     for _, *words in called:

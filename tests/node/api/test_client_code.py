@@ -10,9 +10,9 @@ import pytest
 
 from fofoca.routes import API
 from node.api.app import ROUTES
-from node.api.client_code.files import generated_files
-from node.api.client_code.methods import all_methods
-from node.api.client_code.typed_dicts import TypedDicts
+from tools.generate.client_code.files import generated_files
+from tools.generate.client_code.methods import all_methods
+from tools.generate.client_code.typed_dicts import TypedDicts
 
 ROOT = Path(__file__).parents[3]
 READERS = (
@@ -33,7 +33,7 @@ def read(job: JobDocument) -> None:
 
 def test_generated_files_are_current():
     outdated = [path.name for path, text in generated_files().items() if path.read_text() != text]
-    assert not outdated, "Run `python -m node.api.client_code`."
+    assert not outdated, "Run `python -m tools.generate`."
 
 
 def test_every_route_has_a_method_that_requests_it():

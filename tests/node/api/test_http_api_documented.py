@@ -8,10 +8,10 @@ import pytest
 from node.api.app import ROUTES, RPC_PATH
 from node.api.framework import problems
 from node.api.framework.server import LOCAL_CONNECTIONS_MAX
-from node.api.manual import heading, rewritten, with_fields
 from node.api.schema.job_schema import JobBody
 from scheduler.model.notice import NoticeKind
 from scheduler.model.spec.part import Part
+from tools.generate.http_reference import heading, rewritten, with_fields
 
 ROOT = Path(__file__).parents[3]
 TEXT = (ROOT / "docs/reference/http-api.md").read_text()
@@ -25,7 +25,7 @@ READ = re.compile(r"""(?:context|self)\.(?:text|flag|integer|seconds)\(\s*"(\w+)
 
 
 def test_reference_matches_code():
-    """Run `python -m node.api.manual` to regenerate the reference."""
+    """Run `python -m tools.generate` to regenerate the reference."""
     assert with_fields(rewritten(TEXT)) == TEXT
     assert with_fields(JOB_PAGE) == JOB_PAGE
 

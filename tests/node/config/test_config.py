@@ -7,12 +7,13 @@ from pathlib import Path
 import pytest
 
 from node.base.errors import InvalidConfig
-from node.config import reference
+from node.config import writing
 from node.config.agent import AgentConfig, all_sections, from_tables, load
 from node.config.api import ApiSection
 from node.config.section import declaration_of, fields_of
 from node.config.sections import GossipSection, NodeSection
 from node.security import keys
+from tools.generate import config_reference
 
 ROOT = Path(__file__).parents[3]
 
@@ -179,13 +180,13 @@ def test_config_round_trips_through_toml(tmp_path):
     }
     tables["node"]["labels"].pop("é/x")
     config = from_tables(tables)
-    assert load(write_config(tmp_path, reference.to_toml(config))) == config
-    assert reference.to_toml(AgentConfig()) == ""
+    assert load(write_config(tmp_path, writing.to_toml(config))) == config
+    assert writing.to_toml(AgentConfig()) == ""
 
 
 def test_documentation_matches_declarations():
     documented = (ROOT / "docs/reference/configuration.md").read_text()
-    assert documented == reference.document(), "run: python -m node.config.reference > docs/reference/configuration.md"
+    assert documented == config_reference.document(), "run: python -m tools.generate"
 
 
 def test_every_setting_is_documented():

@@ -9,12 +9,12 @@ from typing import Any
 
 from fofoca.transport.agents import CONSENT_HEADER, Agents
 from node.api.app import ROUTES
-from node.api.manual import heading
 from node.base.errors import ApiProblem
 from node.security.tokens import Role, check_role, id_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.waiting import eventually
+from tools.generate.http_reference import heading
 
 PAGE = Path(__file__).parents[3] / "docs/reference/http-api.md"
 REQUESTS = [f"{method} {path}" for path, handlers in ROUTES.items() for method in handlers]

@@ -1,6 +1,6 @@
 """Generate docs/reference/cli.md from the command definitions.
 
-Run `python -m fofoca_cli.manual` to update the page. A test checks that it is current.
+Run `python -m tools.generate` to update the page. A test checks that it is current.
 """
 
 import inspect
@@ -12,7 +12,6 @@ from pathlib import Path
 
 import click
 
-from fofoca_cli import python_options
 from fofoca_cli.command_tree import find, walk
 from fofoca_cli.commands.submit import submit
 from fofoca_cli.commands.update import update
@@ -22,12 +21,12 @@ from fofoca_cli.program import program
 from fofoca_cli.support import connect
 from scheduler.model.options import OPTIONS
 
-PAGE = Path(__file__).parents[1] / "docs/reference/cli.md"
+PAGE = Path(__file__).parents[2] / "docs/reference/cli.md"
 
 INTRODUCTION = """\
 # Command-line reference
 
-This page is generated from `fofoca COMMAND --help` by `python -m fofoca_cli.manual`.
+This page is generated from `fofoca COMMAND --help` by `python -m tools.generate`.
 Run `fofoca --version` to see your version.
 
 ## Grammar
@@ -135,7 +134,7 @@ def _job_options() -> Iterator[str]:
 
 
 def _field_table_links() -> dict[str, str]:
-    """Return a link for each parameter whose help is in a table that node/api/manual.py generates."""
+    """Return a link for each parameter whose help is in a table that tools/generate/http_reference.py generates."""
     links = {}
     for row in command_line_rows(OPTIONS):
         section, _, _ = row.field.rpartition(".")
@@ -259,8 +258,3 @@ def _block(text: str) -> str:
 def _paragraphs(docstring: str) -> str:
     """Return a module docstring without its first paragraph."""
     return inspect.cleandoc(docstring).split("\n\n", 1)[1]
-
-
-if __name__ == "__main__":
-    PAGE.write_text(markdown())
-    python_options.MODULE.write_text(python_options.source())

@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from node.api.app import ROUTES
-from node.api.client_code.typed_dicts import OPEN_BODY, TypedDicts, literal, union
 from node.api.framework.routes import Route
+from tools.generate.client_code.typed_dicts import OPEN_BODY, TypedDicts, literal, union
 
 NAMES = {
     "DELETE /v1/images": "prune_images",

@@ -1,29 +1,10 @@
-"""Format a configuration as TOML, and generate the configuration reference in docs/reference/configuration.md."""
+"""Generate docs/reference/configuration.md from the declarations of the settings."""
 
-import dataclasses
 import json
 from typing import Any
 
-lazy import tomli_w
-
-from node.config.agent import AgentConfig, all_sections
+from node.config.agent import all_sections
 from node.config.section import declaration_of, describe_bounds, describe_type, fields_of
-
-
-def to_tables(config: AgentConfig) -> dict[str, dict[str, Any]]:
-    """Return the settings that differ from their defaults, by section and key."""
-    tables = {}
-    for section in all_sections():
-        values = dataclasses.asdict(getattr(config, section.section))
-        defaults = dataclasses.asdict(section())
-        if changed := {name: value for name, value in values.items() if value != defaults[name]}:
-            tables[section.section] = changed
-    return tables
-
-
-def to_toml(config: AgentConfig) -> str:
-    """Return a configuration as TOML, omitting the settings that have their default value."""
-    return tomli_w.dumps(to_tables(config))
 
 
 def document() -> str:
@@ -54,7 +35,3 @@ def _table_row(entry: Any, kind: Any) -> str:
     cells = (f"`{entry.name}`", kind_and_bound, default, meaning)
     escaped_cells = [cell.replace("|", r"\|") for cell in cells]
     return f"| {' | '.join(escaped_cells)} |"
-
-
-if __name__ == "__main__":
-    print(document(), end="")

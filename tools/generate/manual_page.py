@@ -1,11 +1,11 @@
-"""Generate the fofoca(1) man page from the command definitions. `python -m fofoca_cli.manual_page` prints it."""
+"""Generate the fofoca(1) man page from the command definitions."""
 
 import inspect
 
 import click
 
-from fofoca_cli.manual import sections
 from node.base.version import version
+from tools.generate.command_reference import sections
 
 
 def _escape(text: str) -> str:
@@ -32,7 +32,3 @@ def page() -> str:
                     flags, help_text = record
                     parts.append(f".TP\n.B {_escape(flags)}\n{_escape(help_text) or 'See above.'}")
     return "\n".join(parts) + "\n"
-
-
-if __name__ == "__main__":
-    print(page(), end="")

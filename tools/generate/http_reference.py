@@ -3,7 +3,7 @@
 Parameter tables come from the route declarations, and job field tables come from scheduler/model/options.py. The
 example responses are real ones, which tools/http-examples records in examples.json.
 
-`python -m node.api.manual` regenerates these sections and preserves the handwritten text. A test checks that they are
+`python -m tools.generate` regenerates these sections and preserves the handwritten text. A test checks that they are
 current.
 """
 
@@ -172,8 +172,3 @@ def _wrapped(value: object) -> list[str]:
         text, WIDTH, initial_indent="    ", subsequent_indent="     ", break_long_words=False, break_on_hyphens=False
     )
     return [line.replace(_SPACE, " ") for line in lines]
-
-
-if __name__ == "__main__":
-    PAGE.write_text(with_fields(rewritten(PAGE.read_text())))
-    JOB_PAGE.write_text(with_fields(JOB_PAGE.read_text()))
