@@ -11,6 +11,7 @@ and `task_kernel_score` gives it the order. This module is pure, so agents and s
 """
 
 from collections.abc import Hashable, Iterable
+from math import ceil, floor
 from typing import NamedTuple
 
 from scheduler.model.job import JobKind, JobSpec
@@ -107,7 +108,7 @@ def kernel_score(request_bytes: int, offered_bytes: int, *, within_request: bool
     other tasks, however many processes they spread their memory over, because their combined requests fit on the node.
     The score is never negative, because not every agent has the privilege to set that.
     """
-    unrequested_permille = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes // max(1, offered_bytes)
+    unrequested_permille = OOM_SCORE_MAX - OOM_SCORE_MAX * request_bytes / max(1, offered_bytes)
     if within_request:
-        return max(0, min(unrequested_permille, TASK_SCORE_BIAS))
-    return max(0, min(unrequested_permille + TASK_SCORE_BIAS, OOM_SCORE_MAX))
+        return max(0, min(floor(unrequested_permille), TASK_SCORE_BIAS))
+    return max(0, min(ceil(unrequested_permille) + TASK_SCORE_BIAS, OOM_SCORE_MAX))

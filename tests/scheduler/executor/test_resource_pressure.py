@@ -104,6 +104,10 @@ def test_oom_score_puts_tasks_that_may_exceed_their_request_first(offered, data)
     assert score * offered // 1000 >= keeps, "the most that it can have against a process that has nothing"
 
 
+def test_oom_score_of_a_task_that_fills_its_node_is_rounded_in_its_favour():
+    assert kernel_score(199, 201, within_request=True) == 9
+
+
 def test_oom_score_ranks_tasks_by_excess_over_request():
     def badness(requested, has):
         return has + kernel_score(requested, 10_000, within_request=False) * 10
