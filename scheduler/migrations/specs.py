@@ -32,11 +32,6 @@ ALIAS_LABEL = "alias="
 """The prefix of a label that lists aliases, separated by "/"."""
 COMPLETION_LABEL = "restart=on-failure"
 GLOBAL_LABEL = "fofoca.mode=global"
-EXTERNAL_LABEL = "fofoca.external="
-"""The prefix of a label that lists the `volume_hash` of external volumes, separated by "."."""
-READABLE_LABEL = "fofoca.readable="
-GROUP_LABEL = "fofoca.group="
-"""The prefixes of `HASH.MASK` and `HASH.GID.MASK`. HASH is the `secrets_hash`, and bit N of MASK selects secret N."""
 VOLUME_VARIABLES = {"FOFOCA_ANONYMOUS_VOLUMES": "volumes", "FOFOCA_IMAGE_VOLUMES": "image_volumes"}
 """The field of `Deploy` that each variable stands for. A value lists paths, separated by ":"."""
 OLD_ROOT_TARGET = "/.root-volume"
@@ -48,8 +43,10 @@ TOPOLOGY_LABEL = "~topology"
 SIZES_LABEL = "~components"
 
 _EXTERNAL = re.compile(r"fofoca\.external=([0-9a-f]{6}(?:\.[0-9a-f]{6})*)")
+"""The label that lists the `volume_hash` of external volumes."""
 _READABLE = re.compile(r"fofoca\.readable=([0-9a-f]{16})\.([0-9a-f]+)")
 _GROUP = re.compile(r"fofoca\.group=([0-9a-f]{16})\.([0-9]+)\.([0-9a-f]+)")
+"""`HASH.MASK` and `HASH.GID.MASK`. HASH is the `secrets_hash`, and bit N of MASK selects secret N."""
 _PROJECT = re.compile(f"{PROJECT_LABEL}(.*)")
 _ALIASES = re.compile(f"{ALIAS_LABEL}(.*)")
 _FLAG = re.compile(f"{COMPLETION_LABEL}|{re.escape(GLOBAL_LABEL)}")

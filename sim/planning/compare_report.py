@@ -36,7 +36,6 @@ _FIGURES: dict[str, tuple[str, Callable[[float], str]]] = {
     "jobs_rejected": ("jobs rejected", "{:,.0f}".format),
     "jobs_preempted": ("jobs preempted", "{:,.0f}".format),
 }
-_SLEEP_MEASURES = ("host_hours_saved", "idle_time_asleep", "host_time_asleep")
 _CHANGE_COLUMNS = ("before", "after", "change", "noise", "result")
 
 

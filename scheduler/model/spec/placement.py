@@ -9,7 +9,6 @@ import re
 from scheduler.model.spec.part import Part, require
 
 RULES_MAX = 8
-LABEL_LENGTH_MAX = 63
 PER_NODE_MAX = 1000
 _TARGET = re.compile(
     r"id:[1-9][0-9]{0,18}|name:[A-Za-z0-9][A-Za-z0-9._-]{0,62}|label:[A-Za-z0-9][A-Za-z0-9._/=-]{0,62}"

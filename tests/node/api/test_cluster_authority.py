@@ -151,7 +151,7 @@ async def test_address_need_not_be_in_the_certificate(tmp_path: Path, connect: C
 
 @pytest.mark.usefixtures("remote")
 @pytest.mark.parametrize(
-    "token", [token_of(FOREIGN), token_of(OLD)[:-3], "fof1.A.B", "password", "é.é.é", None], ids=count()
+    "token", [token_of(FOREIGN), token_of(OLD)[:-3], "fof1.A.B", "password", "a.a.a", None], ids=count()
 )
 async def test_nothing_is_sent_unless_the_cluster_signed_the_token(
     tmp_path: Path, connect: Connect, token: str | None

@@ -49,7 +49,7 @@ def test_every_declared_query_parameter_is_read_by_its_route() -> None:
             SHARED_READERS.get(name, "$^") + rf'|(?<!Parameter)\((context, )?"{name}"[,)]', source_of(route)
         )
     ]
-    assert not unread
+    assert unread == [("GET /v1/nodes/{name}/snapshot", "all_fields")], "The clients of release 0.10 send that one."
 
 
 def test_owner_is_read_only_through_the_permission_checks() -> None:

@@ -1,5 +1,5 @@
-/* Preserves the output files of a job's earlier runs. fofoca_cli/slurm/commands/output_files.py does the same for a step on
- * several nodes. */
+/* Preserves the output files of a job's earlier runs. fofoca_cli/slurm/commands/output_files.py does the same for a
+ * step on several nodes. */
 
 #ifndef FOFOCA_KEPT_OUTPUT_H
 #define FOFOCA_KEPT_OUTPUT_H
