@@ -13,7 +13,7 @@ from typing import NamedTuple
 HEADER_LINES_MAX = 100
 SEPARATORS = ",;\t|"
 NUMBER = re.compile(r"\s*[-+]?\.?[0-9][0-9.,]*(e[-+]?[0-9]+)?\s*", re.IGNORECASE)
-TOTAL = re.compile(r"\s*(grand |sub)?(totals?|sum):?\s*", re.IGNORECASE)
+TOTAL = re.compile(r"\s*(grand |sub)?(total[es]?|sum|summe|somme|gesamt):?\s*", re.IGNORECASE)
 """Matches the label of a row of totals."""
 _DECIMAL_COMMA = re.compile(r"[-+]?[0-9][0-9.]*,[0-9]+(e[-+]?[0-9]+)?", re.IGNORECASE)
 _DECLARATION = re.compile(r"sep=(.)\n")

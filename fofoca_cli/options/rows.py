@@ -33,7 +33,8 @@ FILE_BYTES_MAX = 4 * TABLE_BYTES_MAX
 """Quotes and UTF-16 make a file larger than its table."""
 TOO_LARGE = f"has more than {ROWS_MAX:,} rows or {TABLE_BYTES_MAX >> 20} MiB, which is the limit; split it"
 UNIT = re.compile(
-    r"|-+|%|\(\D+\)|\[\D+\]|[mµun]?s|(sec|second|min|minute|hour|day|byte)s?|h|[kKMGT]i?B|[kcm][gm]|°[CF]"
+    r"|-+|%|\(.+\)|\[.+\]|[mµun]?s|(sec|second|min|minute|hour|day|byte)s?|h|[kKMGT]i?B|[kcm][gm]|°[CF]"
+    r"|(1|[a-zA-Zµ]{1,4})/(s|h|min|day|[mµ]?[lL]|[kc]?m[23²³]?|k?g|mol)"
 )
 MENTION = re.compile(r"(?<![${])\{([^\W\d][\w .-]*)\}|FOFOCA_ROW_(\w+)")
 """Matches a placeholder or the variable of a column."""
@@ -126,7 +127,7 @@ def _parse_csv(text: str) -> tuple[dict[str, Any], list[str]]:
         notes.append(f"Line {empty} gets a task whose values are all empty")
     table = {"columns": columns, "values": _collect(rows)}
     _check_first_row(header, rows, is_spaced and f"{header.separator} " not in reader.text)
-    _check_last_row(rows)
+    _check_last_row(rows[:filled] or rows)
     return table, notes
 
 
@@ -141,7 +142,7 @@ def _rows(reader: Rows, header: Header, columns: list[str], is_padded: bool) -> 
                 raise BadText(
                     f"the values in line {reader.start} do not match the columns in line {header.line} "
                     f"({', '.join(columns)[:200]}); quote values with separators, put a blank line below a title, "
-                    "and begin a note with '# '"
+                    "begin a note with '# ', and save no row names without a column name"
                 )
             if [value.strip().removeprefix("\ufeff") for value in values] == columns:
                 raise BadText(f"line {reader.start} repeats the header; remove it")
@@ -180,7 +181,8 @@ def _check_last_row(rows: Sequence[NumberedRow]) -> None:
         return
     has_gaps = any(not cell and all(row[index] for _, row in others) for index, cell in enumerate(last))
     is_labelled = any(map(TOTAL.fullmatch, last))
-    if is_labelled and (has_gaps or any(_is_sum([row[index] for _, row in rows]) for index in range(len(last)))):
+    has_sum = any(_is_sum([row[index] for _, row in rows]) for index in range(len(last)))
+    if (is_labelled and (has_gaps or has_sum)) or (has_sum and last[0] == "All"):  # pandas labels its margins so.
         raise BadText(f"line {number} seems to be a row of totals; remove it, or move it up if it needs a task")
     if has_gaps and " " in last[0].strip() and not any(last[1:]):
         raise BadText(f"line {number} seems to be a note; begin it with '# ', or move it up if it needs a task")

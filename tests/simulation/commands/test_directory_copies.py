@@ -365,7 +365,7 @@ def test_upload_gets_the_directory_only_if_it_omits_the_program(shell: Shell) ->
         ("--image busybox --each-row list -- echo {}", "first line, a.fq, is the column's name"),
         ("--image busybox --array 1-2 --output out true", "--accept-risk shared-output"),
         ("--image busybox --memory 64M --retry-memory 32M true", "32M"),
-        ("--image busybox --each-row i.xlsx true", "save it as CSV"),
+        ("--image busybox --each-row i.xlsx true", "export it as text, such as CSV"),
         ("--image busybox --each-row rates.csv -- echo {rtae}", "The placeholders are {rate}"),
     ],
 )
