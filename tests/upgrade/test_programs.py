@@ -64,7 +64,8 @@ def test_program_has_the_same_effects(effects, program):
     for release in (PREVIOUS, CURRENT):
         actual = effects[release][program]
         assert (actual.code, actual.output) == (0, expected_output(program.read_text(), release)), f"on 0.{release}"
-    assert effects[CURRENT][program].files == effects[PREVIOUS][program].files
+    if "# Files differ: " not in program.read_text():
+        assert effects[CURRENT][program].files == effects[PREVIOUS][program].files
 
 
 def test_declared_difference_applies_only_to_earlier_releases():

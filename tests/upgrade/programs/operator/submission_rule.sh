@@ -29,14 +29,16 @@ try release scontrol release "$id"
 as_user fofoca job wait "$id" >&2
 cat out
 
-# Changed in 0.10: The rule saw one core of a job that got four, so --exclusive evaded its limit.
+# Changed in 0.11: Small updates bypassed the rule.
 # Output:
 # = three cores: refused
-# - four cores with --exclusive: accepted
-# + four cores with --exclusive: refused
+# = four cores with --exclusive: refused
 # = time limit: refused
-# = name: accepted
-# = nice: accepted
-# = comment: accepted
+# - name: accepted
+# + name: refused
+# - nice: accepted
+# + nice: refused
+# - comment: accepted
+# + comment: refused
 # = release: accepted
 # = short 128

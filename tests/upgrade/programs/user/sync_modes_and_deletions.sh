@@ -12,6 +12,7 @@ cat changed
 cat deleted || cat fofoca-*-old/deleted | sed 's/^/moved: /'
 
 # Changed in 0.11: A file that the job had deleted stayed in the directory.
+# Files differ: The deleted file moves to another directory.
 # Output:
 # = ran
 # = changed
