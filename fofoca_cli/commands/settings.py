@@ -22,6 +22,7 @@ from node.base.notation.timestamps import parse_timestamp
 from node.base.notation.toml_files import read_stream
 from scheduler.core.clock import format_time
 from scheduler.text_encoding import BadText, parse_json
+lazy from scheduler.migrations.settings import without_dropped_behaviours
 
 _NAME_LISTS = "users accounts nodes qos groups denied_accounts allowed_qos denied_qos partitions coordinators"
 _NAME_LISTS += " service_users preempts excluded_nodes excluded_partitions options front_ends"
@@ -171,7 +172,7 @@ def load_settings(file: Any) -> None:
     """
     expected = f"{file.name} is not a valid settings file. Use a JSON list as printed by `fofoca settings show --json`."
     try:
-        entries = parse_json(read_stream(file, FILE_BYTES_MAX))
+        entries = map(without_dropped_behaviours, parse_json(read_stream(file, FILE_BYTES_MAX)))
         named = {(str(entry["kind"]), str(entry["name"])): _fields_of(entry) for entry in entries}
     except BadText as error:
         raise CommandError(f"{expected} The file {str(error).removesuffix('.')}.") from None

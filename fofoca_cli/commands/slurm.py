@@ -25,6 +25,7 @@ lazy from fofoca_cli.slurm_import import (
 lazy from fofoca_cli.support.risk_prompt import TERMINAL
 lazy from node.containers.runtime import command_launcher
 lazy from node.host import public_programs
+lazy from scheduler.migrations.settings import without_dropped_behaviours
 
 PROGRAM = "fofoca-slurm"
 MODULES = ".fofoca-slurm"
@@ -82,7 +83,7 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     `--accept-risk slurm-differences`. Nothing is removed, and the command can be repeated.
     """
     agents = connect.agents()
-    tree = AccountTree(agents.list_settings().json())
+    tree = AccountTree(map(without_dropped_behaviours, agents.list_settings().json()))
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())
     changes = list(settings_writer.changes(settings, tree.settings))
     for line in (*format_differences(skipped), *import_warnings(settings)):

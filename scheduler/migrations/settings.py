@@ -103,6 +103,12 @@ def requested_fields(kind: str, fields: Fields) -> Fields:
         return {name: value for name, value in fields.items() if name not in limits}
 
 
+def without_dropped_behaviours(document: Mapping[str, Any]) -> Fields:
+    """Convert a setting that release 0.10 has printed. It lists switches that nobody chose, which a request may not."""
+    dropped = {name for name, (value, _) in _SWITCHES.get(document["kind"], {}).items() if document.get(name) != value}
+    return {name: value for name, value in document.items() if name not in dropped}
+
+
 def without_replaced_limits(kind: str, fields: Fields, changes: Mapping[str, object]) -> Fields:
     """Return a setting's fields without the limits that a change sets or resets under their earlier names."""
     names = changes.keys() & _LIMITS.get(kind, ())

@@ -129,7 +129,7 @@ GENERAL = (
     Option("", "deploy", API_ONLY, "Options that only a service has."),
     Option("", "project", API_ONLY, "Project that the job or service belongs to.",
            "Its tasks reach the project's services by their short names."),
-    Option("", "literal_labels", API_ONLY, "Ignored in requests, because labels and variables are always plain text.",
+    Option("", "literal_labels", API_ONLY, "Whether nodes of release 0.10 also read labels and variables as text.",
            fast=TEMPLATE),
     Option("", "script", API_ONLY,
         "Batch script to run instead of `argv`, with its working directory and its input and output files.",

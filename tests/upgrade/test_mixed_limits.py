@@ -67,3 +67,34 @@ def test_limits_hold_throughout_the_upgrade(agents, released_code, leader_first)
     set_at_new("user/*", "resources_max=tasks=0")
     for agent in (new, old):
         expect(agent, resources_max={"cpu": 32, "gpu": 2, "tasks": 0}, submitted_jobs_max=1)
+
+
+@releases(released.PREVIOUS)
+def test_commands_of_both_releases_work_with_agents_of_both(agents, released_code, tmp_path):
+    start_all(agents, released_code)
+    nodes = sorted(agents.nodes, key=lambda name: agents["n1"].node(name)["leader"])
+    new, old = (agents[name] for name in nodes)
+    old_command = CommandLine("", {"FOFOCA_TOKEN": old.token, **released.environment(released_code)})
+    new_command = CommandLine("", {"FOFOCA_TOKEN": new.token})
+    old_command.ok("settings", "set", "policy/default", "resize=operators", "--node-api", old.url)
+    exported = tmp_path / "settings.json"
+    exported.write_text(old_command.ok("settings", "show", "--json", "--node-api", old.url).out)
+    stop(new)
+    start(new)
+    agents.round_up()
+
+    new_command.ok("settings", "load", exported, "--node-api", new.url)
+    assert new.get("/v1/settings/policy")[0]["resize"] == "operators"
+    conf = tmp_path / "slurm.conf"
+    conf.write_text("NodeName=n[1-2]\nPartitionName=main Nodes=ALL Default=YES\n")
+    for command, agent in ((old_command, new), (new_command, old)):
+        command.ok("slurm", "import", conf, "--plan", "--node-api", agent.url)
+
+    labels = ["alias=x", "compose=x"]
+    options = [f"--job-label={label}" for label in labels]
+    for number, agent in enumerate((new, old) * 2):  # The controller of a service can be either node.
+        new_command.ok(
+            "service", "deploy", f"s{number}", "--node-api", agent.url, "--replicas=0", *options, "--", "true"
+        )
+        exported_service = new_command.ok("service", "export", f"s{number}", "--node-api", agent.url).json
+        assert (exported_service["placement"]["labels"], exported_service.get("project")) == (labels, None)

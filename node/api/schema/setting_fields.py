@@ -66,6 +66,8 @@ def document(name: str, value: Setting) -> dict[str, Any]:
     fields = fields_of(value)
     if isinstance(value, settings.Policy):
         fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # The API documents a string.
+        if value.strict is None:
+            del fields["strict"]  # `slurm import` of release 0.10 refuses a field that it does not know.
     return {"kind": kind, "name": short_name, **fields}
 
 
