@@ -256,6 +256,8 @@ def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, A
             body["name"] = job_name(os.path.basename(command[0]))
     _apply_no_healthcheck(body.get("life", {}))
     apply_implied_options(body)
+    if body.get("placement", {}).get("labels") or any(name.startswith("FOFOCA_") for name in variables):
+        body["literal_labels"] = True  # A node of release 0.10 would read some of them as options.
     return resolve_shorthands(body)
 
 

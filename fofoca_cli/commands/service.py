@@ -273,9 +273,6 @@ def _deployment(context: click.Context) -> Deployment:
     body |= {key: given[key] for key in ("replicas", "at_once") if given[key] is not None}
     if project := truncate_with_hash(context.meta[PROJECT], PROJECT_LENGTH_MAX):
         body["project"] = project
-    has_own_prefix = any(variable.startswith("FOFOCA_") for variable in body.get("env", ()))
-    if EXPORTED not in context.meta and (has_own_prefix or body.get("placement", {}).get("labels")):
-        body["literal_labels"] = True  # A controller of release 0.10 would read some of them as options.
     if given["owner"] and _has_local_paths(given):
         raise CommandError(
             "Local directories cannot be deployed for another user. Deploy as that user, without --owner."

@@ -156,6 +156,7 @@ def set_setting(name: str, fields: tuple[str, ...], replace: bool) -> None:
     key = _kind_and_name(name)
     values = parse_fields(name, fields)
     agents = connect.agents()
+    settings_writer.require_merged_limits(agents, {key: values})
     if not replace:
         agents.update_setting(*key, values)
         return
@@ -180,7 +181,9 @@ def load_settings(file: Any) -> None:
         raise CommandError(expected) from None
     for (kind, name), fields in named.items():  # An invalid entry must not leave the file half applied.
         settings_writer.checked(kind, name, fields)
-    settings_writer.replace_all(connect.agents(), [(key, named[key]) for key in settings_writer.in_order(named)])
+    agents = connect.agents()
+    settings_writer.require_merged_limits(agents, named)
+    settings_writer.replace_all(agents, [(key, named[key]) for key in settings_writer.in_order(named)])
 
 
 @settings.command("remove", short_help="Remove a setting.")

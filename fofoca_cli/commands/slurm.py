@@ -86,6 +86,7 @@ def import_site(conf: str, dump: str | None, qos: str | None, plan: bool) -> Non
     tree = AccountTree(map(without_dropped_behaviours, agents.list_settings().json()))
     settings, skipped = site_settings(conf, dump, qos, tree, agents.list_nodes().json())
     changes = list(settings_writer.changes(settings, tree.settings))
+    settings_writer.require_merged_limits(agents, dict(changes))
     for line in (*format_differences(skipped), *import_warnings(settings)):
         print(printable(line), file=sys.stderr)
     if not plan:

@@ -33,7 +33,7 @@ FILE_BYTES_MAX = 4 * TABLE_BYTES_MAX
 """Quotes and UTF-16 make a file larger than its table."""
 TOO_LARGE = f"has more than {ROWS_MAX:,} rows or {TABLE_BYTES_MAX >> 20} MiB, which is the limit; split it"
 UNIT = re.compile(
-    r"|-+|%|\(.+\)|\[.+\]|[mµun]?s|(sec|second|min|minute|hour|day|byte)s?|h|[kKMGT]i?B|[kcm][gm]|°[CF]"
+    r"|-+|%|\(.+\)|\[.+\]|[mµun]?s|(sec|second|min|minute|hour|day|byte)s?|h|[kKMGT]i?B|[kcm]?[gm]|°[CF]"
     r"|(1|[a-zA-Zµ]{1,4})/(s|h|min|day|[mµ]?[lL]|[kc]?m[23²³]?|k?g|mol)"
 )
 MENTION = re.compile(r"(?<![${])\{([^\W\d][\w .-]*)\}|FOFOCA_ROW_(\w+)")

@@ -5,6 +5,7 @@ from typing import Any
 
 from fofoca.documents import SettingChangeBody
 from fofoca.routes import DocumentApi
+from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import InvalidValue
 lazy from fofoca.transport.agents import Agents
 lazy from node.api.schema.setting_fields import KINDS, setting
@@ -17,6 +18,7 @@ lazy from scheduler.settings.store import ENTRIES_MAX
 
 Named = Mapping[tuple[str, str], Mapping[str, Any]]
 """The fields of settings, by kind and name."""
+_LIMITS = {"resources_max", "cpu_milli_max", "memory_bytes_max", "tasks_max", "jobs_max"}
 _ORDER = ("qos", "account", "association", "user")
 
 
@@ -69,6 +71,16 @@ def changes(settings: Named, existing: Named) -> Iterator[tuple[tuple[str, str],
         value = checked(kind, name, fields)
         if (kind, name) not in existing or setting(kind, dict(existing[kind, name])) != value:
             yield (kind, name), fields
+
+
+def require_merged_limits(agents: Agents, settings: Named) -> None:
+    """Raise CommandError if limits would go to an agent of release 0.10, which would keep or drop others silently."""
+    has_limits = any(fields.keys() & _LIMITS for fields in settings.values())
+    if has_limits and agents.get_cluster_version().json()["supported"] < 11:
+        raise CommandError(
+            "Cannot change limits through this node: it runs release 0.10, whose limits have another form. "
+            "Send the command to an upgraded node, or use the command of 0.10."
+        )
 
 
 def replace_all(api: Agents | DocumentApi, settings: Iterable[tuple[tuple[str, str], dict[str, Any]]]) -> None:

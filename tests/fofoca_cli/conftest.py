@@ -59,6 +59,8 @@ class PreparedAgent(ResponseApi):
             # A project's plan finds no obstacle unless a test prepares one.
             plan = {"name": given["name"], "version": 1, "changes": [], "instances": [], "starts": 1, "doing": ""}
             return ApiResponse(200, {}, json.dumps(plan | {"replicas": 1}).encode())
+        if queue is None and path == "/v1/cluster/version" and any("/settings" in key for _, key in self.responses):
+            return ApiResponse(200, {}, b'{"supported": 11}')
         if queue is None and path == "/v1/volume-plans?plan=1":
             return ApiResponse(200, {}, b'{"nodes": {}}')
         if queue is None and method == "GET" and path.startswith("/v1/services/"):

@@ -94,6 +94,7 @@ def test_lines_keep_their_spaces_and_quotes(tmp_path):
         ("name,n\nx,1\ny,2\nAll,3\n", "line 4 seems to be a row of totals"),
         ("name;n\nx;1\ny;2\nSumme;3\n", "line 4 seems to be a row of totals"),
         ("dose,rate\nmg/L,[1/s]\n1,2\n3,4\n", "line 2 seems to be a row of units"),
+        ("length,mass\nm,kg\n1,2\n3,4\n", "line 2 seems to be a row of units"),
         ("name,n,day\nx,1,Monday\nTotal,1,\n", "line 3 seems to be a row of totals"),
         ("name,n\nx,1\nSource: our survey,\n", "line 3 seems to be a note"),
         ('a,b\n1,"2\n3,4\n', "line 2 is not valid CSV"),

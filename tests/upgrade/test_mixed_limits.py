@@ -98,3 +98,11 @@ def test_commands_of_both_releases_work_with_agents_of_both(agents, released_cod
         )
         exported_service = new_command.ok("service", "export", f"s{number}", "--node-api", agent.url).json
         assert (exported_service["placement"]["labels"], exported_service.get("project")) == (labels, None)
+
+    job = new_command.ok("submit", "--node-api", old.url, "--hold", *options, "--", "true").out.strip()
+    assert not old.get(f"/v1/jobs/{job}").get("project")
+
+    limits = ("settings", "set", "user/ana", "resources_max=memory=1G", "--node-api")
+    assert "runs release 0.10" in new_command(*limits, old.url).err
+    assert old.get("/v1/settings/user") == []
+    new_command.ok(*limits, new.url)
