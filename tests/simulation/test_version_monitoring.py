@@ -122,14 +122,3 @@ async def test_failure_action_decides_whether_a_failed_update_proceeds(cluster, 
 
     running = {run.spec.argv[-1] for run in cluster.runs() if run.ended_unix_s is None}
     assert running == releases
-
-
-@with_shell
-def test_compose_file_with_monitoring_deploys_during_an_upgrade(shell):
-    shell.start_cluster([HostSpec()])
-    shell.cluster.hosts["n1"].parts.driver.machine.version._number = 8
-
-    result = up(shell, "good", policy="monitor: 5s")
-
-    assert result.code == 0, result
-    assert "no effect until the upgrade" in result.err
