@@ -64,7 +64,6 @@ class FailoverManager:
         location: RecordLocator,
     ) -> None:
         self._config = config
-        self._node_name = config.node_name
         self._states = states
         self._gossip_address = gossip_address
         self._run_agent = run_agent

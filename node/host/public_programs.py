@@ -13,8 +13,9 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 lazy import compileall
 lazy import hashlib
-lazy import importlib.util
 lazy import shutil
+lazy from importlib import metadata
+lazy from importlib.util import find_spec
 
 from fofoca.local_system import PRIVATE_DIRECTORIES
 from node.base.errors import NodeError
@@ -170,7 +171,7 @@ def _module_directories() -> list[Path]:
 
 
 def _package_directory(module: str) -> Path:
-    spec = importlib.util.find_spec(module)
+    spec = find_spec(module)
     assert spec is not None
     assert spec.origin is not None, f"{module} is loaded from a file"
     return Path(spec.origin).parent
@@ -217,13 +218,11 @@ def _new_directory(path: Path) -> Iterator[Path]:
 
 def _files_to_copy() -> Iterator[tuple[Path, Path]]:
     """Yield (relative destination, source) for each file to copy. Fofoca's packages include their bytecode."""
-    import importlib.metadata
-
     for name in PACKAGES:
         top = _package_directory(name)
         yield from ((path.relative_to(top.parent), path) for path in top.rglob("*") if path.is_file())
     for name in sorted({distribution for needed in DEPENDENCIES for distribution in _with_dependencies(needed)}):
-        for file in importlib.metadata.files(name) or ():
+        for file in metadata.files(name) or ():
             source = Path(str(file.locate()))
             if ".." not in file.parts and source.is_file():
                 yield Path(file), source
@@ -231,16 +230,14 @@ def _files_to_copy() -> Iterator[tuple[Path, Path]]:
 
 def _with_dependencies(name: str, visited: frozenset[str] = frozenset()) -> Iterator[str]:
     """Yield a distribution and its transitive dependencies, excluding extras."""
-    import importlib.metadata
-
     yield name
-    for line in importlib.metadata.requires(name) or ():
+    for line in metadata.requires(name) or ():
         match = re.match(r"[A-Za-z0-9._-]+", line)
         if match is None or "extra ==" in line or match[0] in visited:
             continue
         try:
-            importlib.metadata.version(match[0])
-        except importlib.metadata.PackageNotFoundError:  # for another platform or version
+            metadata.version(match[0])
+        except metadata.PackageNotFoundError:  # for another platform or version
             continue
         yield from _with_dependencies(match[0], visited | {name})
 

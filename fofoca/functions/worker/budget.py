@@ -2,6 +2,7 @@
 
 import os
 import pickle
+lazy import threading
 
 from .events import events
 
@@ -16,8 +17,6 @@ class Budget:
     """Limits the time in which calls start, and then reports the started calls and the first records."""
 
     def __init__(self) -> None:
-        import threading
-
         self._started = 0
         self._is_spent = False
         self._records: list[bytes] = []

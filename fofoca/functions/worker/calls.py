@@ -7,6 +7,7 @@ import pickle
 import sys
 import time
 from types import AsyncGeneratorType, CoroutineType, GeneratorType
+lazy import asyncio
 lazy from collections.abc import Iterator
 lazy from typing import Any
 
@@ -23,8 +24,6 @@ from .results import describe, dump_value, module_versions
 from .supervisor import CURRENT, LAST_START_AT, STARTED_AT, Supervisor
 from .surroundings import surroundings
 from .work_directory import work_directory
-
-TYPE_CHECKING = False
 
 GROUP_S = 0.001
 GROUP_CALLS_MAX = 100
@@ -67,7 +66,6 @@ def _complete(value: Any) -> object:
     """Return the value of a coroutine, or the items of a generator as a list."""
     if isinstance(value, GeneratorType):
         return list(value)
-    import asyncio
 
     async def collect() -> list[object]:
         return [item async for item in value]

@@ -2,12 +2,13 @@
 
 import io
 import pickle
+lazy import copy
 lazy from collections.abc import Iterator
 lazy from typing import Any
 
-from .loading import stored
+lazy import cloudpickle
 
-TYPE_CHECKING = False
+from .loading import stored
 
 
 def isolated(calls: list[Any]) -> Iterator[Any]:
@@ -45,11 +46,7 @@ def _copy(base: Any, value: object, put_values: dict[int, object]) -> object:
 
 
 def _deep_copy(value: object, put_values: dict[int, object]) -> object:
-    import copy
-
     try:
         return copy.deepcopy(value, dict(put_values))
     except Exception:  # noqa: BLE001 (only cloudpickle supports some objects, such as modules)
-        import cloudpickle
-
         return _copy(cloudpickle.Pickler, value, put_values)

@@ -13,8 +13,6 @@ from types import CodeType, FunctionType, MemberDescriptorType, MethodType, Modu
 lazy from collections.abc import Container, Iterator
 lazy from typing import Any
 
-TYPE_CHECKING = False
-
 ITEMS_MAX = 1_000
 DEPTH_MAX = 8
 BYTES_PER_ITEM = 64

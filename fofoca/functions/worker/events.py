@@ -12,12 +12,11 @@ import os
 import pickle
 import sys
 import warnings
+lazy import logging
 lazy from collections.abc import Callable
 lazy from typing import Any
 
 from .layout import LIVE, OFFSET_BYTES, path_of
-
-TYPE_CHECKING = False
 
 OUTPUT_CHARS_MAX = 64 << 10
 WARNINGS_MAX = 100
@@ -86,8 +85,6 @@ class _Events:
         """Apply the levels of the client's loggers, and forward log records. The root logger has the name ""."""
         if not levels or levels == self._log_levels:
             return
-        import logging
-
         if self._handler is None:
             self._intercept_logs(logging)
         has_own_handler = bool(logging.root.handlers)

@@ -6,12 +6,11 @@ a generator itself. Seeding it here would silently replace the numbers that the 
 
 import pickle
 import sys
+lazy import random
 lazy from collections.abc import Container, Iterable
 lazy from typing import Any
 
 from .risks import REPEATED_NUMBERS, Refusal, is_accepted
-
-TYPE_CHECKING = False
 
 ENTROPY_BITS_MIN = 97
 """Without a seed, NumPy takes 128 bits from the system."""
@@ -47,8 +46,6 @@ _UNKNOWN = _Seed(is_fixed=False)
 
 def record_seeds() -> None:
     """Make `random.Random` record each seeding, which its state does not reveal."""
-    import random
-
     original = random.Random.seed
     if original.__module__ == __name__:
         return

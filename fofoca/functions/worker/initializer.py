@@ -2,13 +2,13 @@
 
 import pickle
 import sys
+lazy import dis
+lazy import hashlib
 lazy from collections.abc import Iterable, Iterator
 lazy from typing import Any
 
 from .generators import generators
 from .module_state import module_state
-
-TYPE_CHECKING = False
 
 
 class _ClassAttributes:
@@ -111,8 +111,6 @@ class _Initializer:
 
 
 def assigned_globals(code: Any) -> Iterator[str]:
-    import dis
-
     if code is not None:
         for instruction in dis.get_instructions(code):
             if instruction.opname == "STORE_GLOBAL":
@@ -148,8 +146,6 @@ def _comparable(value: Any, depth: int = 0, seen: dict[int, object] | None = Non
             return frozenset(items)
         return tuple(items)
     if isinstance(value, pickle.PickleBuffer):
-        import hashlib
-
         return hashlib.sha256(value.raw()).digest()
     try:
         reduced = value.__reduce_ex__(pickle.HIGHEST_PROTOCOL)

@@ -5,6 +5,9 @@ import os
 import pickle
 import sys
 from itertools import count, takewhile
+lazy import mmap
+lazy from collections.abc import Iterable, Sequence
+lazy from typing import IO, Any
 
 from .generators import generators
 from .initializer import initializer
@@ -13,17 +16,12 @@ from .module_state import module_state
 from .modules import importing
 from .results import seek_member
 
-TYPE_CHECKING = False
-if TYPE_CHECKING:
-    from collections.abc import Iterable, Sequence
-    from typing import IO, Any
+type Need = int | bytes | str | tuple[int | str, str]
+"""A future's job ID, its pickled values, or their file after the job ID or the archive that has it.
 
-    Need = int | bytes | str | tuple[int | str, str]
-    """A future's job ID, its pickled values, or their file after the job ID or the archive that has it.
-
-    The archive is "" if it was an upload, so that its files have been extracted.
-    A text is the reason why no value exists.
-    """
+The archive is "" if it was an upload, so that its files have been extracted.
+A text is the reason why no value exists.
+"""
 
 
 class _StoredValues:
@@ -153,8 +151,6 @@ class Unpickler(pickle.Unpickler):
 
 def _mapped(path: str) -> memoryview:
     """Map a file. The tasks of a node share its pages until they write to them."""
-    import mmap
-
     with open(path, "rb") as file:
         return memoryview(mmap.mmap(file.fileno(), 0, access=mmap.ACCESS_COPY))
 

@@ -6,14 +6,15 @@ If the client could not send a value, a call fails when it uses the variable. Se
 import os
 import pickle
 import sys
+lazy import ast
 lazy from collections.abc import Container
+lazy from contextlib import suppress
 lazy from types import ModuleType
 lazy from typing import Any
 
 from .layout import MODULE_STATE, path_of
 from .risks import MODULE_VARIABLES, Refusal, is_accepted
-
-TYPE_CHECKING = False
+lazy from .digests import digests_of, is_lazy_import
 
 ClientVariables = dict[str, tuple[int, bool, bytes | None]]
 """For each variable of a module, its digest, whether the executor has seen it change, and its pickle if it is sent."""
@@ -48,8 +49,6 @@ class _Import:
     """A module, and the digests that its variables had at the end of its import."""
 
     def __init__(self, module: ModuleType, source: bytes, packages: Container[str], objects: list[Any]) -> None:
-        from .digests import digests_of
-
         self._module = module
         self.source = source
         self._packages = packages
@@ -66,16 +65,10 @@ class _Import:
         """The variables that differ, and whose use cannot be detected."""
 
     def _current(self) -> dict[str, int]:
-        from .digests import digests_of
-
         return digests_of(self._module, self._packages, [])
 
     def _resolve_imports(self, names: list[str]) -> None:
         """Perform the lazy imports that the client has performed, so that their values can be compared."""
-        from contextlib import suppress
-
-        from .digests import is_lazy_import
-
         for name in names:
             if is_lazy_import(vars(self._module).get(name)):
                 with suppress(ImportError):  # The name is then reported as different.
@@ -139,7 +132,6 @@ def _is_empty(value: Any) -> bool:
 
 def _caches(source: bytes) -> set[str]:
     """Return the variables that a function fills on demand, because it branches, reads them and writes them."""
-    import ast
 
     def name_of(node: ast.AST) -> str:
         return getattr(node, "id", "") or getattr(node, "attr", "")
@@ -165,8 +157,6 @@ def _process_specific(source: bytes, known: set[str]) -> set[str]:
 
     `known` has those of the modules that were imported earlier.
     """
-    import ast
-
     derived = set(known)
     variables: set[str] = set()
 

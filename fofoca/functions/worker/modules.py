@@ -10,13 +10,13 @@ import os
 import pickle
 import sys
 from importlib.machinery import ModuleSpec, PathFinder, SourceFileLoader
+lazy import linecache
+lazy import shutil
 lazy from typing import Any
 
 from .generators import generators
 from .layout import DIRECTORY, MODULES, ORIGINS, PACKAGE_NAME, ROOT, path_of
 from .module_state import module_state
-
-TYPE_CHECKING = False
 
 _STUBS = DIRECTORY + "/stubs"
 _STUB = f"import {PACKAGE_NAME}.modules\n{PACKAGE_NAME}.modules.replace_stub(__name__)\n".encode()
@@ -161,9 +161,6 @@ def update(files: dict[str, bytes]) -> tuple[list[str], list[str]]:
 
     After any change, all of the user's modules are unloaded, because they can refer to each other's objects.
     """
-    import linecache
-    import shutil
-
     origins = pickle.loads(files[ORIGINS])  # noqa: S301
     for name in origins:
         if os.path.isdir(path_of(f"{MODULES}/{name}")):

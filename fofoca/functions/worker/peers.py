@@ -15,8 +15,6 @@ lazy from collections.abc import Iterator
 
 from .layout import CHUNK_BYTES, OBJECTS, OFFSET_BYTES, path_of
 
-TYPE_CHECKING = False
-
 CONNECT_TIMEOUT_S = 3.0
 STALL_TIMEOUT_S = 15.0
 NAME_BYTES = 64
@@ -26,8 +24,6 @@ CONNECTIONS_MAX = 64
 @cache
 def _context(identity: str, is_server: bool) -> ssl.SSLContext:
     """Return the settings for a certificate with its key. Raises OSError, or ImportError if Python lacks `ssl`."""
-    import ssl
-
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER if is_server else ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname = False
     context.verify_mode = ssl.CERT_REQUIRED

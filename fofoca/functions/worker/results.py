@@ -4,12 +4,15 @@ import io
 import os
 import pickle
 import sys
+lazy import mmap
+lazy import tarfile
+lazy import traceback
 lazy from collections.abc import Callable
 lazy from typing import IO, Any
 
-from .layout import CHUNK_BYTES, OBJECTS, RESULT, VALUE_PREFIX, path_of
+lazy import cloudpickle
 
-TYPE_CHECKING = False
+from .layout import CHUNK_BYTES, OBJECTS, RESULT, VALUE_PREFIX, path_of
 
 MAPPED_BYTES_MIN = 8 << 20
 """Smaller buffers are copied, because each map needs a file descriptor."""
@@ -65,8 +68,6 @@ class _Output:
         return False
 
     def finish_archive(self) -> None:
-        import tarfile
-
         def header(name: str, size_bytes: int) -> bytes:
             member = tarfile.TarInfo(name)
             member.size = size_bytes
@@ -108,16 +109,11 @@ def dump_value(value: object, bytes_max: float = float("inf")) -> bytes | str:
             return _dump_with(pickle.dump, value, bytes_max)
         except pickle.PicklingError, AttributeError, TypeError:
             pass  # cloudpickle supports more, but importing it takes longer than many calls
-    import cloudpickle
-
     return _dump_with(cloudpickle.dump, value, bytes_max)
 
 
 def seek_member(archive: IO[bytes], name: str) -> list[memoryview]:
     """Move to a pickle in a tar archive, and return copy-on-write maps of its buffers. Raises KeyError without it."""
-    import mmap
-    import tarfile
-
     with tarfile.TarFile(fileobj=archive) as members:
         buffers = [member for member in members if member.name.startswith(f"{name}.")]
         archive.seek(members.getmember(name).offset_data)
@@ -128,8 +124,6 @@ def seek_member(archive: IO[bytes], name: str) -> list[memoryview]:
 
 
 def describe(error: BaseException) -> tuple[bytes | str, str]:
-    import traceback
-
     frames = error.__traceback__.tb_next if error.__traceback__ else None  # Omits the worker's own frame.
     text = "".join(traceback.format_exception(type(error), error, frames))
     print(text, end="", file=sys.__stderr__)  # Only the log needs it, because the client raises the exception.

@@ -16,13 +16,12 @@ import signal
 import sys
 import time
 lazy from collections.abc import Iterator
+lazy from contextlib import suppress
 
 from .events import events
 from .layout import DIRECTORY, JOURNAL, RESULT, UNFINISHED, path_of
 from .results import dump_value
 from .work_directory import work_directory
-
-TYPE_CHECKING = False
 
 CRASH = "fofoca-crash"
 """The first argument of the ChildProcessError that stands for a crash. The second is the reason."""
@@ -256,8 +255,6 @@ class Supervisor:
 
 def _kill_tree(pid: int) -> None:
     """Kill a process and its descendants. A process group of its own would hide them from the task's signals."""
-    from contextlib import suppress
-
     children: dict[int, list[int]] = {}
     for name in filter(str.isdecimal, os.listdir("/proc")):
         with suppress(OSError, IndexError), open(f"/proc/{name}/stat", "rb") as file:  # The process may have exited.

@@ -45,8 +45,6 @@ from .loading import forget_classes, stored
 from .supervisor import Supervisor
 from .work_directory import work_directory
 
-TYPE_CHECKING = False
-
 CONNECT_TIMEOUT_S = 60.0
 """The time for which a warm worker waits for its client."""
 FREE_BYTES_MIN = 2 << 30

@@ -9,6 +9,7 @@ import os
 import stat
 import sys
 import time
+lazy from fnmatch import fnmatchcase
 
 from .layout import DIRECTORY, FRESH_DIRECTORY, INITIALIZER, RETURNED_FILES, ROOT, path_of
 from .risks import LOST_FILES, Refusal, is_accepted
@@ -154,8 +155,6 @@ class _WorkDirectory:
 
 
 def _matches(name: str, patterns: list[str]) -> bool:
-    from fnmatch import fnmatchcase
-
     return any(fnmatchcase(f"{name}/", f"{os.path.normpath(pattern)}/*") or pattern == "." for pattern in patterns)
 
 
