@@ -124,7 +124,7 @@ def test_generated_agent_configuration_is_valid(tmp_path: Path) -> None:
     configuration.write(lab_node, endpoints[0], endpoints, NodeShape(1500, 1 << 28, 2.0, 1.5), "process", key)
     read = agent.load(Path(lab_node.config))
     assert (read.node_name, read.node.number) == ("n1", 1)
-    assert (read.gateway.listen, read.door.front_ends) == ("127.0.0.1:3000", ("127.0.0.0/8",))
+    assert (read.gateway.listen, read.gateway.front_ends) == ("127.0.0.1:3000", ("127.0.0.0/8",))
     assert read.cluster.seeds == ("127.0.0.1:2001", "127.0.0.1:2002", "127.0.0.1:2003")
     assert (read.resources.cpu_milli, read.resources.overcommit_cpu, read.resources.overcommit_memory) == (
         1500,
