@@ -78,13 +78,6 @@ FIELDS = {
 On the command line the value has a unit, and in the API the name does.
 """
 NAMES = {field: name for name, field in FIELDS.items()}
-SHORTHANDS = {
-    "cpu_milli_max": "resources_max=cpu",
-    "memory_bytes_max": "resources_max=memory",
-    "tasks_max": "resources_max=tasks",
-    "jobs_max": "submitted_jobs_max",
-}
-"""The API fields that stand for another limit. The API reads their value 0 as no limit, unlike that of the limit."""
 SUSPICIOUS_CPU_MILLI = 100
 """A millicore value below this threshold was probably meant as a number of cores."""
 
@@ -264,8 +257,8 @@ def parse_fields(name: str, arguments: Iterable[str]) -> dict[str, Any]:
     fields: dict[str, Any] = {}
     for text in arguments:
         field, value = _parse_field(text)
-        if field in SHORTHANDS and value == 0:
-            limit = SHORTHANDS[field]
+        if field in settings_writer.SHORTHANDS and value == 0:
+            limit = settings_writer.SHORTHANDS[field]
             raise CommandError(f"{text!r} is ambiguous. Use {limit}= for no limit, or {limit}=0 to allow nothing.")
         if field == "resources_max" and value:
             value = (fields.get(field) or {}) | value

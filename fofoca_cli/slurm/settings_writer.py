@@ -18,7 +18,14 @@ lazy from scheduler.settings.store import ENTRIES_MAX
 
 Named = Mapping[tuple[str, str], Mapping[str, Any]]
 """The fields of settings, by kind and name."""
-_LIMITS = {"resources_max", "cpu_milli_max", "memory_bytes_max", "tasks_max", "jobs_max"}
+SHORTHANDS = {
+    "cpu_milli_max": "resources_max=cpu",
+    "memory_bytes_max": "resources_max=memory",
+    "tasks_max": "resources_max=tasks",
+    "jobs_max": "submitted_jobs_max",
+}
+"""The API fields that stand for another limit. The API reads their value 0 as no limit, unlike that of the limit."""
+_LIMITS = {"resources_max", *SHORTHANDS}
 _ORDER = ("qos", "account", "association", "user")
 
 
