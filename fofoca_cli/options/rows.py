@@ -181,8 +181,9 @@ def _check_last_row(rows: Sequence[NumberedRow]) -> None:
         return
     has_gaps = any(not cell and all(row[index] for _, row in others) for index, cell in enumerate(last))
     is_labelled = any(map(TOTAL.fullmatch, last))
-    has_sum = any(_is_sum([row[index] for _, row in rows]) for index in range(len(last)))
-    if (is_labelled and (has_gaps or has_sum)) or (has_sum and last[0] == "All"):  # pandas labels its margins so.
+    may_be_sum = is_labelled or last[0] == "All"  # pandas labels its margins so.
+    has_sum = may_be_sum and any(_is_sum([row[index] for _, row in rows]) for index in range(len(last)))
+    if has_sum or (is_labelled and has_gaps):
         raise BadText(f"line {number} seems to be a row of totals; remove it, or move it up if it needs a task")
     if has_gaps and " " in last[0].strip() and not any(last[1:]):
         raise BadText(f"line {number} seems to be a note; begin it with '# ', or move it up if it needs a task")
