@@ -203,7 +203,7 @@ FILES = (
            needs=("files", "transfers")),
     Option("checkpoint-every", "files.checkpoint_interval_s", TIME,
            "Store the changed artifacts of a running task at this interval, and resume from them after a failure.",
-           "See [Resume from a checkpoint](../guides/workflows.md#resume-from-a-checkpoint).", default="never"),
+           "See [Resume from a checkpoint](../guides/checkpoints.md#resume-from-a-checkpoint).", default="never"),
     Option("resume", "files.resume", FLAG, "Start each retry with the previous attempt's artifacts."),
     Option("", "files.inputs", API_ONLY, "Finished jobs whose artifacts are copied into the work directory.",
            "See [input](#input).", needs=("files", "transfers")),
