@@ -61,7 +61,9 @@ class SubmitJob(Event, frozen=True, gc=False):
     is_replacement: bool = False
     """Whether the job takes the place of another one. Its owner's limits on unfinished jobs then do not apply."""
     rerun_of: int = 0
-    """The `first_run` of the unsuccessful job that this job repeats, or 0."""
+    """The `first_run` of the job that this job repeats, or 0."""
+    whole: Ranges | None = None
+    """See `JobRecord.whole`."""
 
 
 class SubmitJobs(Event, frozen=True, gc=False):

@@ -468,10 +468,12 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
     """The positions of the dependencies that had failed when the job was cancelled."""
     unblocked_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     """The time when holds and dependencies last stopped delaying the job's first attempt."""
+    whole: Ranges | msgspec.UnsetType = msgspec.UNSET
+    """In a rerun, the indices that all runs together have from now on (see `home/runs.py`). A removed step has none."""
 
     @property
     def first_run(self) -> int:
-        """The ID of the unsuccessful job that this job and any earlier reruns repeat, or else this job's own ID."""
+        """The ID of the job that this job and any earlier reruns repeat, or else this job's own ID."""
         return self.rerun_of or self.id
 
     def satisfied_dependencies(self, indices: Sequence[int]) -> set[int]:
