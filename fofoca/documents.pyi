@@ -894,6 +894,7 @@ class MoveStatusDocument(TypedDict):
 class NamedJobsDocument(TypedDict):
     jobs: dict[str, int]
     home: str
+    workflow: NotRequired[int]
     dependents: NotRequired[list[int]]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]

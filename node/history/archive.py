@@ -17,8 +17,8 @@ from node.history.segment_file import Entry, Order, Query, unpack
 from node.history.segments import Segments, SegmentUnavailable
 from scheduler.home.archived import FinishedJob, JobsRecalled
 from scheduler.home.jobs import Job
-from scheduler.model.job import State
 from scheduler.model.job_id import home_number
+from scheduler.model.workflow_id import workflow_id
 from scheduler.queries.job_list import JobFilter
 from scheduler.queries.queries import Queries
 
@@ -97,38 +97,39 @@ class JobArchive:
                 if not await self.catalogue.store.refresh():
                     raise SegmentUnavailable
                 jobs = await self._by_ids(wanted_ids)
-            post(JobsRecalled(wanted_ids, [*jobs, *await self._reruns_of(jobs)], generation))
+            post(JobsRecalled(wanted_ids, [*jobs, *await self.runs_of(jobs)], generation))
 
     async def relatives(self, job: Job) -> list[Job]:
         """Return the archived jobs that a rerun of a job must consider (see `scheduler/home/workflows.py`)."""
         owner_query = Query(JobFilter(owner=job.record.owner), number=home_number(job.id))
+        if workflow := workflow_id(job.spec.workflow, job.id):
+            return await self._jobs(replace(owner_query, from_id=workflow, workflow=job.spec.workflow))
         if job.spec.workflow:
             runs = [job, *await self._by_ids({job.record.first_run} - {job.id})]
             since_unix_s = min(run.record.submitted_unix_s for run in runs) - UNLINKED_RERUN_S
             recent = replace(owner_query.jobs, since_unix_s=since_unix_s)
             return await self._jobs(replace(owner_query, jobs=recent, workflow=job.spec.workflow))
-        if job.state is State.SUCCEEDED:
-            return []
         blocked = await self._jobs(replace(owner_query, unmet=True, from_id=job.record.first_run))
         dependencies = await self._by_ids(
             {dependency.job for other in blocked for dependency in other.spec.queueing.after}
         )
-        return [*blocked, *dependencies, *await self._reruns_of([job, *blocked])]
+        return [*blocked, *dependencies, *await self.runs_of([job, *blocked])]
 
     async def _by_ids(self, ids: Collection[int]) -> list[Job]:
         if not ids:
             return []
         return await self._jobs(Query(JobFilter(ids=frozenset(ids))))
 
-    async def _reruns_of(self, jobs: Iterable[Job]) -> list[Job]:
-        first_runs: defaultdict[str, list[int]] = defaultdict(list)
+    async def runs_of(self, jobs: Iterable[Job]) -> list[Job]:
+        """Return the archived runs of these jobs, both earlier and later ones."""
+        first_runs: defaultdict[tuple[str, int], set[int]] = defaultdict(set)
         for job in jobs:
-            if job.state is not State.SUCCEEDED:
-                first_runs[job.record.owner].append(job.record.first_run)
-        reruns = []
-        for owner, ids in first_runs.items():
-            reruns += await self._jobs(Query(JobFilter(owner=owner), from_id=min(ids), first_runs=tuple(ids)))
-        return reruns
+            first_runs[job.owner, home_number(job.id)] |= {job.record.first_run, job.spec.original_job} - {0}
+        runs = []
+        for (owner, number), ids in first_runs.items():
+            query = Query(JobFilter(owner=owner), number=number, from_id=min(ids), first_runs=tuple(sorted(ids)))
+            runs += await self._jobs(query)
+        return runs
 
     async def _jobs(self, query: Query) -> list[Job]:
         return [finished.job for finished in await self.load(await self.search(query))]

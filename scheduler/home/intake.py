@@ -31,6 +31,7 @@ from scheduler.model.events import SubmitJob
 from scheduler.model.job import ArrayRange, JobRecord, JobSpec
 from scheduler.model.spec.script import SENT_BYTES_MAX, Script
 from scheduler.model.validate import validate
+from scheduler.model.workflow_id import NEW_WORKFLOW
 from scheduler.settings.shared import Component, Shared
 
 POINTER_BYTES = 8
@@ -170,10 +171,14 @@ class Intake(Component):
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
         """Accept all jobs of a bulk submission or none, and return their IDs. The jobs must have the same owner."""
         ids: list[int] = []
+        workflow = ""
         for event, checked in zip(events, self.check_all(events), strict=True):
             if isinstance(checked, int):
                 ids.append(checked)
             else:
+                if checked.workflow == NEW_WORKFLOW:
+                    workflow = workflow or str(self._job_ids.allocate())
+                    checked = msgspec.structs.replace(checked, workflow=workflow)
                 needed = [(ids[dependency], events[dependency].spec) for dependency in event.needs]
                 ids.append(self._accept(fx, event, with_needs(checked, needed) if needed else checked))
         return ids
@@ -237,7 +242,14 @@ class Intake(Component):
             spec = msgspec.structs.replace(spec, env=env)
         held = OWNER if event.spec.queueing.hold else ""
         record = JobRecord(
-            job_id, event.owner, spec, event.unix_s, key=event.key, held=held, rerun_of=event.rerun_of or msgspec.UNSET
+            job_id,
+            event.owner,
+            spec,
+            event.unix_s,
+            key=event.key,
+            held=held,
+            rerun_of=event.rerun_of or msgspec.UNSET,
+            whole=msgspec.UNSET if event.whole is None else event.whole,
         )
         job = Job(record, fx.now)
         may_place_directly = self._fast_path.is_open(fx.now)

@@ -26,6 +26,7 @@ class JobTable(dict[int, Job]):
         """The sorted IDs of the reruns of each first run."""
         self._continuations: dict[int, dict[int, Job]] = {}
         """The reruns by their `JobSpec.original_job` and their own ID."""
+        self._workflows: dict[str, dict[int, Job]] = {}
         self.archived: Spans = {}
         self.generation = 0
         """Increases whenever the recalled jobs are discarded, which outdates a search of the archive."""
@@ -46,6 +47,8 @@ class JobTable(dict[int, Job]):
             self._continuations.setdefault(job.spec.original_job, {})[job.id] = job
         if job.record.rerun_of:
             insort(self._reruns.setdefault(job.record.first_run, []), job.id)
+        if job.spec.workflow:
+            self._workflows.setdefault(job.spec.workflow, {})[job.id] = job
         if _has_elements(job):
             insort(self._arrays[home_number(job.id)], job.id)
         if self._default_timed is not None and _may_have_default_time(job):
@@ -74,6 +77,10 @@ class JobTable(dict[int, Job]):
             del self._continuations[original][job_id]
             if not self._continuations[original]:
                 del self._continuations[original]
+        if workflow := job.spec.workflow:
+            del self._workflows[workflow][job_id]
+            if not self._workflows[workflow]:
+                del self._workflows[workflow]
         return job
 
     def in_list_order(self) -> list[Job]:
@@ -95,12 +102,16 @@ class JobTable(dict[int, Job]):
         if self._default_timed is not None and job.id not in self._default_timed and _may_have_default_time(job):
             self._default_timed = None  # Appending the job would break the order.
 
+    def of_workflow(self, workflow: str) -> Iterable[Job]:
+        """Return the jobs in the table that have this `JobSpec.workflow`."""
+        return self._workflows.get(workflow, {}).values()
+
     def continuations_of(self, job_id: int) -> Iterable[Job]:
         """Return the reruns in the table that have a job's ID in Slurm's variables."""
         return self._continuations.get(job_id, {}).values()
 
     def reruns_of(self, job: Job) -> list[Job]:
-        """Return the later jobs that repeat tasks of an unsuccessful job, oldest first."""
+        """Return the later jobs that repeat tasks of a job, oldest first."""
         reruns = [self[job_id] for job_id in self._reruns.get(job.record.first_run, ()) if job_id > job.id]
         if self._recalled is None:
             return reruns

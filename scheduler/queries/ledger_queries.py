@@ -7,6 +7,7 @@ from scheduler.components import Components
 from scheduler.home.archived import FinishedJob
 from scheduler.home.artifacts import archives_of_input, artifacts_of
 from scheduler.home.jobs import Job
+from scheduler.home.runs import runs_of
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.messages import Draws
 
@@ -20,6 +21,8 @@ class LedgerQueries:
         self.check_submissions = home.intake.check_all
         self.submitted_job = home.intake.idempotency_keys.job_id
         self.find_job = home.jobs.find
+        self.runs_of = partial(runs_of, home.jobs)
+        self.workflow_jobs = home.jobs.of_workflow
         self.artifacts_of = partial(artifacts_of, home.jobs)
         self.archives_of_input = partial(archives_of_input, home.jobs)
         self.jobs_to_archive = home.jobs_to_archive

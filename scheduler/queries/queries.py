@@ -1,7 +1,7 @@
 """Read-only queries of a node's scheduler."""
 
 from collections import Counter
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from functools import partial
 from math import inf
 from typing import Any
@@ -166,15 +166,12 @@ class Queries(LedgerQueries, WorkloadQueries):
         `tasks` and `states` filter the tasks by index and by state. An empty filter matches all tasks.
         """
         job = self._parts.home.job(job_id)
-        reason = "" if job.finished or count == 0 else self.explain(job_id).summary
-        view = job_view(
-            job,
-            home=self._parts.node,
-            pending_reason=reason,
-            chosen=chosen_tasks(job, tasks, states, ranks=ranks),
-            first=first,
-            count=count,
-        )
+        return self.view(job, chosen_tasks(job, tasks, states, ranks=ranks), first, count)
+
+    def view(self, job: Job, indices: Iterable[int] | None, first: int = 0, count: int | None = None) -> JobView:
+        """Return a job of the ledger or the archive with a page of these tasks. None stands for all tasks."""
+        reason = "" if job.finished or count == 0 or indices == () else self.explain(job.id).summary
+        view = job_view(job, self._parts.node, reason, indices, first, count)
         return with_running(view, self._parts.home.batch_grace.presumed_running(job))
 
     def has_task(self, job_id: int, index: int) -> bool:

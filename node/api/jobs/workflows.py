@@ -1,7 +1,6 @@
 """Endpoints to submit a workflow and to rerun finished jobs. Both accept all of their jobs or none."""
 
 import re
-import secrets
 import time
 from collections.abc import Callable
 from graphlib import CycleError, TopologicalSorter
@@ -45,6 +44,7 @@ from scheduler.model.formatting import did_you_mean
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import WarningText, as_advice, warning_fields
 from scheduler.model.spec.queueing import DEPENDENCIES_MAX, Unmet
+from scheduler.model.workflow_id import NEW_WORKFLOW, workflow_id
 from scheduler.settings.resubmission import as_submitted
 
 STEPS_MAX = 10_000
@@ -95,10 +95,12 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     """The IDs of accepted jobs by name, in dependency order.
 
     `dependents` has the new IDs of the jobs outside a workflow that the repeated job's failure had cancelled.
+    `workflow` is the ID of the jobs' workflow, unless release 0.10 or an earlier one has accepted that.
     """
 
     jobs: dict[str, int]
     home: str
+    workflow: int = 0
     dependents: list[int] = []
     warnings: list[WarningText] = []
     warning_codes: list[str] = []
@@ -107,17 +109,22 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
 @route("POST /v1/workflows", STRICT, HOME, KEY, at=at_requested_home, status=201)
 async def submit_workflow(context: RequestContext, body: WorkflowBody) -> NamedJobsDocument:
     """Submit a workflow. If a step does not succeed, the steps that depend on it are cancelled."""
-    workflow = secrets.token_hex(8)
     names = _dependency_order(body.jobs)
     positions = {name: position for position, name in enumerate(names)}
     steps: list[Step] = []
     for name in names:
         dependencies = dict.fromkeys(body.jobs[name].needs)
         needs = tuple(positions[dependency] for dependency in dependencies)
-        steps.append(Step(_step_spec(name, body.jobs[name], workflow), needs))
+        steps.append(Step(_step_spec(name, body.jobs[name], NEW_WORKFLOW), needs))
     ids, warnings = await _submit_steps(context, body, steps, idempotency_key(context))
     jobs = dict(zip(names, ids, strict=True))
-    return NamedJobsDocument(jobs=jobs, home=context.services.node, **warning_fields(warnings[:WARNINGS_MAX]))
+    first_job = await context.services.jobs.find(ids[0])
+    return NamedJobsDocument(
+        jobs=jobs,
+        home=context.services.node,
+        workflow=workflow_id(first_job.spec.workflow, first_job.id),
+        **warning_fields(warnings[:WARNINGS_MAX]),
+    )
 
 
 async def _submit_steps(
@@ -296,7 +303,6 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
             ids = [earlier_rerun.id]
             warnings = [as_advice(_describe_earlier_rerun(context.job.id, earlier_rerun, body))]
     if not ids:
-        workflow = secrets.token_hex(8)
 
         def plan() -> list[Step]:
             table = related_jobs()
@@ -304,7 +310,7 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
                 table,
                 table[context.job.id],
                 failed_only=body.failed,
-                new_workflow=workflow,
+                new_workflow=NEW_WORKFLOW,
                 tasks=tasks,
                 same_ids=same_ids,
             )
@@ -342,4 +348,10 @@ async def rerun(context: RequestContext, body: RerunBody) -> NamedJobsDocument:
     first_job = await services.jobs.find(ids[0])
     count = len(ids) if first_job.spec.workflow else 1
     jobs = {(await services.jobs.find(job_id)).spec.name: job_id for job_id in ids[:count]}
-    return NamedJobsDocument(jobs=jobs, home=services.node, dependents=ids[count:], **warning_fields(warnings))
+    return NamedJobsDocument(
+        jobs=jobs,
+        home=services.node,
+        workflow=workflow_id(first_job.spec.workflow, first_job.id),
+        dependents=ids[count:],
+        **warning_fields(warnings),
+    )
