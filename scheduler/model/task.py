@@ -143,6 +143,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """Whether the node last saw an artifact open for writing, and it did not change afterwards."""
     doubtful_since_unix_s: float = 0.0
     """The time of a save during which the attempt's program may have been killed, or 0."""
+    reported: str = ""
+    """The flat JSON object that a batch task reported, as text, or else a sentence about why it is invalid, or ""."""
 
     @property
     def success(self) -> bool:

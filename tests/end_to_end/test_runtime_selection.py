@@ -19,7 +19,7 @@ needs_lxc = pytest.mark.skipif(bool(lxc_problems()), reason="; ".join(lxc_proble
 async def test_process_runtime_needs_no_privileges(tmp_path: Path) -> None:
     runtime = await open_runtime("process", tmp_path)
     assert runtime.name == "process"
-    assert runtime.features == {"script"}
+    assert runtime.features == {"script", "result_file"}
 
 
 @pytest.mark.lxc

@@ -7,6 +7,7 @@ from node.containers.allocations.container_spec import (
 )
 from node.containers.allocations.host_ids import user_base, volume_owner
 from node.containers.allocations.services import RunnerServices
+from node.containers.allocations.task_logs.reported_result import with_result_variable
 from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from node.images.stack import ImageStack
 from scheduler.model.job import JobKind
@@ -30,6 +31,8 @@ async def allocation_spec(services: RunnerServices, allocation: Allocation, imag
     if allocation.spec.kind is JobKind.BATCH:
         batch = services.output.batch
         spec = replace(spec, output_lock=batch.lock_path(allocation.owner), output_quota_bytes=batch.quota_bytes)
+        if "result_file" in services.runtime.features:
+            spec = with_result_variable(spec)
     if owner_ids := await volume_owner(services, allocation):
         spec = replace(spec, volume_owner=owner_ids, volume_user=spec.user)
     spec = await services.host.add(spec, allocation)

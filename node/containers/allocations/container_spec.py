@@ -13,6 +13,7 @@ from node.base import logs
 from node.base.notation.job_syntax import SUBMIT_LINE
 from node.config.sections import RuntimeSection as RuntimeSettings
 from node.containers.allocations.slurm_variables import slurm_variables
+from node.containers.allocations.task_logs.reported_result import reported_result
 from node.containers.runtime.launcher import SCRIPT
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import DEFAULT_PATH, OWN_ADDRESS, SYSTEMD_HALT, ContainerSpec
@@ -375,6 +376,7 @@ def result(exit_: Exit, spec: JobSpec) -> Result:
         unhealthy=OVER_REQUEST if oom_victim and not killed_within_request else "",
         not_started=exit_.launch_failed,
         unfit=killed_within_request and not exit_.lease_expired,
+        reported=reported_result(exit_.result, spec),
     )
 
 

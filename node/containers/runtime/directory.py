@@ -296,6 +296,7 @@ def parse_exit(fields: dict[str, str]) -> Exit:
         error=fields.get("error") or None,
         written=written,
         output_lost=number("output_lost") > 0,
+        result=fields.get("result", ""),
     )
 
 

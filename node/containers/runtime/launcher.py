@@ -8,7 +8,9 @@ from node.containers.runtime import compiler
 from node.containers.runtime.spec import ContainerSpec, Session
 from scheduler.model.placeholders import HOLD, PLACEHOLDER_SCRIPT, SLEEP_SCRIPT
 
-LAUNCHER = compiler.Program("launch", shared=("kept_output.c", "launch_report.c", "sockets.c", "ulimits.c", "writer.c"))
+LAUNCHER = compiler.Program(
+    "launch", shared=("kept_output.c", "launch_report.c", "result_file.c", "sockets.c", "ulimits.c", "writer.c")
+)
 JOB_DIRECTORY = "/run/job"
 """The directory in a container that holds the launcher, its input file and the job's script."""
 AGENT_DIRECTORY = "/run/fofoca"

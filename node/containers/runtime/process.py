@@ -52,7 +52,7 @@ class ProcessRuntime(Runtime):
 
     @property
     def features(self) -> frozenset[Feature]:
-        return frozenset({"script"})
+        return frozenset({"script", "result_file"})
 
     async def _run_blocking(self, name: str, work: Callable[..., None], *arguments: object) -> None:
         await run_inline(work, *arguments)

@@ -81,6 +81,8 @@ class Exit:
     """The bytes written to stdout and stderr, including dropped bytes, or None if they were not counted."""
     output_lost: bool = False
     """Whether the supervisor has dropped output, or could not write it."""
+    result: str = ""
+    """The result that the command reported, in the form that supervise_result.h describes, or ""."""
 
     @property
     def ran_s(self) -> float:

@@ -31,8 +31,8 @@ from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
 
 TASK_BYTES_MAX = 1 << 14
-JOURNAL_BYTES_MAX = 4 << 20
-"""The maximum size of one journal read. A thousand tasks write at most 2 MiB."""
+JOURNAL_BYTES_MAX = 16 << 20
+"""The maximum size of one journal read. A thousand tasks write at most 10 MiB."""
 
 
 class JournalStep(enum.StrEnum):

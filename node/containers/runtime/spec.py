@@ -163,7 +163,7 @@ Feature = Literal[
     "rootfs", "user_base", "user", "groups", "hostname", "memory", "cpu", "pids", "tmpfs", "network",
     "volumes", "scratch", "secrets", "read_only_root", "root_bytes", "shm", "capabilities", "seccomp", "masked_paths",
     "selinux", "limits", "devices", "rlimits", "freeze", "enter", "session", "host_folders", "script",
-    "reuse", "sysctls", "systemd", "root_volume",
+    "reuse", "sysctls", "systemd", "root_volume", "result_file",
 ]  # fmt: skip
 """An optional capability of a runtime. `missing_features` lists those that a spec needs and a runtime lacks."""
 

@@ -21,7 +21,7 @@ from node.host import pidfds
 from node.host.durable_file import closing_fd
 from node.host.process_tree import reap
 
-SUPERVISOR = compiler.Program("supervise", shared=("launch_report.c", "sockets.c", "writer.c"))
+SUPERVISOR = compiler.Program("supervise", shared=("launch_report.c", "result_file.c", "sockets.c", "writer.c"))
 STATUS_FD = 3
 LOCK_FD = 4
 HIGH_FD = 10

@@ -18,6 +18,7 @@ from node.host.cgroups.layouts import Hierarchy
 
 LIBRARY = compiler.Program(
     "join",
+    shared=("sockets.c",),
     compilers=("cc", "gcc", "clang"),
     flag_sets=(("-Os", "-s", *compiler.HARDENING, "-shared", "-fPIC"), ("-shared", "-fPIC")),
 )

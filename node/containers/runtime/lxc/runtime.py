@@ -155,6 +155,8 @@ class LxcRuntime(Runtime):
             missing |= {"groups", "reuse"}
         if not self._joiner.has_library or not self._cgroups.layout.unified:
             missing.add("systemd")
+        if not self._joiner.has_library:
+            missing.add("result_file")
         if not self._filesystems.has_idmapped_layers:
             missing.add("root_volume")
         return FEATURES - missing

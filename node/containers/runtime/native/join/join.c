@@ -12,6 +12,8 @@
  * s6-overlay and systemd refuse to run that way. With FOFOCA_FIRST, `fork` returns 0 in this init without forking.
  * `lxc-start` also needs no init, but it does not report the command's exit code.
  *
+ * With FOFOCA_RESULT_LINK, it sends the container's /dev/shm to that socket, for supervise_result.c.
+ *
  * With cgroup v1, LXC creates, scans and removes three groups in each of about ten hierarchies, and moves itself
  * twice. For a short-lived container, that costs more than all its other work. The supervisor therefore creates the
  * groups (supervise_groups.c), and this library intercepts four calls:
@@ -51,12 +53,15 @@
 #include <termios.h>
 #include <unistd.h>
 
+#include "result_file.h"
+#include "sockets.h"
+
 enum { GROUPS_MAX = 16, USAGE = 2, NOT_JOINED = 126, NOT_EXECUTABLE = 126, NOT_FOUND = 127 };
 
 /* Defined only in LXC's own programs. */
 extern void lxc_container_new(void) __attribute__((weak));
 
-static int groups[GROUPS_MAX], count, joined, is_attach, first, is_set_up, killed_by, ready = -1;
+static int groups[GROUPS_MAX], count, joined, is_attach, first, is_set_up, killed_by, ready = -1, result_link = -1;
 
 static pid_t monitor, command_pid;
 
@@ -164,6 +169,11 @@ __attribute__((constructor)) static void on_load(void) {
         void *shared = mmap(NULL, sizeof(int), PROT_READ | PROT_WRITE, MAP_SHARED | MAP_ANONYMOUS, -1, 0);
         has_high_code = shared == MAP_FAILED ? NULL : shared;
         unsetenv("FOFOCA_REPORT_EXIT");
+    }
+    if (getenv("FOFOCA_RESULT_LINK")) {
+        result_link = atoi(getenv("FOFOCA_RESULT_LINK"));
+        fcntl(result_link, F_SETFD, FD_CLOEXEC);
+        unsetenv("FOFOCA_RESULT_LINK");
     }
     monitor = getpid();
     if (!list) {
@@ -286,7 +296,20 @@ int setns(int fd, int kind) {
     return join_once() < 0 ? -1 : syscall(SYS_setns, fd, kind);
 }
 
+static void send_result_directory(void) {
+    int directory = open(RESULT_DIRECTORY, O_PATH | O_DIRECTORY | O_NOFOLLOW | O_CLOEXEC);
+    if (directory >= 0) {
+        send_fds(result_link, 1, &directory);
+        close(directory);
+    }
+    close(result_link);
+    result_link = -1;
+}
+
 int clearenv(void) {
+    if (result_link >= 0 && getpid() == 1) {
+        send_result_directory();
+    }
     if (count && is_inside() && (!joined || (ready >= 0 && write(ready, "", 1) < 0))) {
         _exit(NOT_JOINED);
     }

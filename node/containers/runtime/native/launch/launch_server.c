@@ -24,6 +24,7 @@
 
 #include "launch_command.h"
 #include "launch_report.h"
+#include "result_file.h"
 #include "sockets.h"
 #include "writer.h"
 
@@ -270,6 +271,18 @@ static int read_last_pid(void) {
     return pread(counter, text, sizeof text - 1, 0) > 0 ? atoi(text) : 0;
 }
 
+/* Send the command's result file, if it has written one. */
+static void send_result(int link) {
+    struct {
+        struct reply reply;
+        struct result_file file;
+    } message = {.reply.code = RESULT_FOLLOWS};
+
+    read_result_file(AT_FDCWD, RESULT_DIRECTORY "/" RESULT_NAME, &message.file);
+    if (message.file.size != NO_RESULT && send(link, &message, sizeof message, MSG_NOSIGNAL) < 0) { /* no supervisor */
+    }
+}
+
 /* Receive and run one command, then clean up. Return whether the container can accept another command. */
 static int serve_request(int link, int children, char **directories) {
     struct signalfd_siginfo info;
@@ -323,7 +336,9 @@ static int serve_request(int link, int children, char **directories) {
         host_user.unmeasured_link = link;
     }
     /* Clean up first, because the next command follows the reply immediately. */
-    next = act_as(host_user.uid) && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();
+    next = act_as(host_user.uid);
+    send_result(link);
+    next = next && reset_container(directories) && act_as(0) && child > 0 && !has_leftover_mount();
     close(files[OUTPUT]); /* Only now may a writer that follows the command's file finish. */
     if (!next) {
         code |= NOT_REUSABLE;

@@ -27,6 +27,9 @@ enum { NOT_STARTED = 0x400 };
 /* A reply that precedes the exit code: the server is about to delete the command's files, and waits for MEASURED. */
 enum { BEFORE_CLEANUP = 0x800 };
 
+/* A reply that precedes the exit code: a `struct result_file` follows in the same message. */
+enum { RESULT_FOLLOWS = 0x1000 };
+
 /* The bytes that a supervisor can send after a command. After GRACE_PERIOD, other processes may outlive the command. */
 enum { GRACE_PERIOD = 'g', MEASURED = 'm' };
 

@@ -53,6 +53,7 @@
 #include "supervise_output.h"
 #include "supervise_pids.h"
 #include "supervise_range.h"
+#include "supervise_result.h"
 #include "supervise_state.h"
 #include "supervise_template.h"
 #include "supervise_usage.h"
@@ -77,6 +78,7 @@ static void execute(char **command, int out, int err, int report, int made) {
     }
     if (config.lxc) {
         setenv("FOFOCA_REPORT_EXIT", "1", 1);
+        pass_result_link();
     }
     if (first_pid) {
         snprintf(buffer, sizeof buffer, "%d", first_pid);
@@ -101,6 +103,7 @@ void start(char **command) {
     if (config.stdin_open) {
         open_input();
     }
+    prepare_result();
     if (self.error[0]) {
         return;
     }
@@ -203,12 +206,13 @@ void supervise(void) {
                                {self.out.paused ? -1 : self.out.pipe, POLLIN, 0},
                                {self.err.paused ? -1 : self.err.pipe, POLLIN, 0},
                                {self.command, POLLIN, 0},
-                               {self.link, POLLIN, 0}};
+                               {self.link, POLLIN, 0},
+                               {result_link, POLLIN, 0}};
         long long left_ms = self.long_running_at - now_ms(CLOCK_BOOTTIME);
         int wait_ms = self.long_running_at                 ? (left_ms > 0 ? left_ms : 0)
                       : self.out.paused || self.err.paused ? READER_POLL_MS
                                                            : -1;
-        if (poll(fds, 7, wait_ms) < 0 && errno != EINTR) {
+        if (poll(fds, sizeof fds / sizeof *fds, wait_ms) < 0 && errno != EINTR) {
             kill_all();
         }
         if (fds[2].revents && is_ready()) {
@@ -225,6 +229,9 @@ void supervise(void) {
         }
         if (fds[6].revents) {
             on_guest_exit();
+        }
+        if (fds[7].revents) {
+            on_result_link();
         }
         if (fds[1].revents && read(self.timer, &ignored, sizeof ignored) > 0) {
             on_deadline();
@@ -324,13 +331,19 @@ int finish(void) {
              exit_code, own, kills > 0 && !own, self.timed_out, self.lease_expired, peak, cpu_ns, system_ns,
              started_unix_ms, ended_unix_ms, self.out.size, self.err.size, exited, self.launch_failed, self.node_fault,
              self.output_lost, self.error);
+    char *result = buffer + strlen(buffer);
+    append_result(buffer);
     if (range.active && config.placeholder[0]) {
         remove_container();
     }
     if (range.active) {
         return append_journal(range.has_directory ? "wrote" : "ended", buffer);
     }
-    record(".exit", "exit", buffer); /* disk space for this file was preallocated */
+    /* Disk space for this file was preallocated, but not for a long result. */
+    if (!record(".exit", "exit", buffer) && *result) {
+        strcpy(result, "result lost\n");
+        record(".exit", "exit", buffer);
+    }
     if (config.library[0]) {
         remove_groups();
     }

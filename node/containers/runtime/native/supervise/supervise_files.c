@@ -62,7 +62,7 @@ long long read_number(const char *directory, const char *name, const char *key) 
     return strtoll(at + strlen(key), NULL, 10);
 }
 
-void record(const char *hidden, const char *name, const char *text) {
+int record(const char *hidden, const char *name, const char *text) {
     int fd = open(hidden, O_WRONLY | O_CREAT | O_CLOEXEC, 0600), length = strlen(text);
     int whole = fd >= 0 && write(fd, text, length) == length && ftruncate(fd, length) == 0;
     if (fd >= 0) {
@@ -70,6 +70,7 @@ void record(const char *hidden, const char *name, const char *text) {
     }
     if (whole && rename(hidden, name) < 0) { /* the agent tolerates a missing file */
     }
+    return whole;
 }
 
 void record_supervisor(void) {

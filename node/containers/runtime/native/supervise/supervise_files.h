@@ -12,8 +12,9 @@ int write_text(const char *directory, const char *name, const char *text);
 
 long long read_number(const char *directory, const char *name, const char *key);
 
-/* Write a file atomically: overwrite the file `hidden` in place, then rename it to `name`. */
-void record(const char *hidden, const char *name, const char *text);
+/* Write a file atomically: overwrite the file `hidden` in place, then rename it to `name`. Return whether the
+ * whole text was written. */
+int record(const char *hidden, const char *name, const char *text);
 
 void record_supervisor(void);
 

@@ -17,6 +17,7 @@
 #include "supervise_output.h"
 #include "supervise_pids.h"
 #include "supervise_range.h"
+#include "supervise_result.h"
 #include "supervise_state.h"
 #include "writer.h"
 
@@ -91,6 +92,9 @@ void on_guest_exit(void) {
     if (received && code == BEFORE_CLEANUP) {
         sample_before_cleanup();
         notify_server(MEASURED);
+        return;
+    }
+    if (received && code == RESULT_FOLLOWS && (received = receive_result(self.link))) {
         return;
     }
     last_pid = reply.last_pid;

@@ -13,6 +13,7 @@
 
 #include "supervise_files.h"
 #include "supervise_range.h"
+#include "supervise_result.h"
 #include "supervise_state.h"
 
 enum {
@@ -104,6 +105,9 @@ static void record_time(struct stream *stream) {
 }
 
 void store_output(struct stream *stream, const char *data, long long count) {
+    if (stream == &self.out) {
+        remember_output(data, count);
+    }
     while (count > 0) {
         if (stream->size >= stream->segment_end && !extend_head(stream)) {
             next_segment(stream);

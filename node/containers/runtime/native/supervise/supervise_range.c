@@ -17,6 +17,7 @@
 #include "supervise_files.h"
 #include "supervise_groups.h"
 #include "supervise_guest.h"
+#include "supervise_result.h"
 #include "supervise_state.h"
 #include "supervise_template.h"
 #include "supervise_usage.h"
@@ -25,7 +26,7 @@
 struct range_worker range;
 
 int append_journal(const char *what, const char *more) {
-    char line[2048];
+    char line[2048 + RESULT_FIELD_BYTES];
     int length = snprintf(line, sizeof line, "\n%s %d %lld %s", what, range.worker, range.position, more);
     if (length > (int)sizeof line - 3) {
         length = sizeof line - 3;
