@@ -7,10 +7,18 @@ from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.reruns import successes
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
-from scheduler.model.spec.transfers import Input
+from scheduler.model.spec.transfers import MERGED_INPUT, Input, inputs_not_passed_on
 
 CALL_INPUTS = ".fofoca/needs/"
 """The directory in which a Python call receives the results of other calls."""
+
+
+def with_ancestors(jobs: JobTable, source: Input) -> list[Input]:
+    """Return an input after those that it builds on. A job outside a workflow names only the step that it waits for."""
+    job, _ = jobs.find(source.job) or (None, None)
+    if job is None or source.directory != MERGED_INPUT:
+        return [source]
+    return [*inputs_not_passed_on(job.spec.files.inputs), source]
 
 
 def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, str]]:
@@ -30,7 +38,7 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
         below = ""
         if spec.array is not None and element is None:
             below += f"/{spec.element_of(index)}"
-        if spec.gang is not None and not (spec.has_leader and spec.has_layouts):
+        if spec.gang is not None and not (spec.has_leader and (spec.has_layouts or spec.workflow)):
             below += f"/{spec.rank_of(index)}"
         parent = source.directory or spec.name
         archives.append((digest, parent + below if below else source.directory))

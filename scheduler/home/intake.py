@@ -20,11 +20,11 @@ from scheduler.home.fast_path import FastPath
 from scheduler.home.job_ids import JobIds
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.home.needs import with_needs
 from scheduler.home.notices import notify_submitted
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.user_holds import OWNER
-from scheduler.home.workflows import with_needs
 from scheduler.model.environment import base_of
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
 from scheduler.model.events import SubmitJob
@@ -171,16 +171,20 @@ class Intake(Component):
     def on_submit_jobs(self, fx: Effects, events: Sequence[SubmitJob]) -> list[int]:
         """Accept all jobs of a bulk submission or none, and return their IDs. The jobs must have the same owner."""
         ids: list[int] = []
+        specs: list[JobSpec] = []
         workflow = ""
         for event, checked in zip(events, self.check_all(events), strict=True):
             if isinstance(checked, int):
                 ids.append(checked)
+                specs.append(event.spec)
             else:
                 if checked.workflow == NEW_WORKFLOW:
                     workflow = workflow or str(self._job_ids.allocate())
                     checked = msgspec.structs.replace(checked, workflow=workflow)
-                needed = [(ids[dependency], events[dependency].spec) for dependency in event.needs]
-                ids.append(self._accept(fx, event, with_needs(checked, needed) if needed else checked))
+                if needed := [(ids[dependency], specs[dependency]) for dependency in event.needs]:
+                    checked = with_needs(checked, needed, passes_on=not self._cluster_version.allows(11))
+                specs.append(checked)
+                ids.append(self._accept(fx, event, checked))
         return ids
 
     def check_all(self, events: Sequence[SubmitJob]) -> list[JobSpec | int]:

@@ -5,7 +5,7 @@ after its step. A rerun submits new jobs and never changes a finished one. The n
 current job.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from graphlib import TopologicalSorter
 from typing import NamedTuple
 
@@ -19,8 +19,7 @@ from scheduler.home.reruns import cancelled_dependents, covering_runs, has_failu
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobKind, JobSpec, State
 from scheduler.model.ranges import Ranges, index_ranges, positions_in, ranges_contain
-from scheduler.model.spec.queueing import After, Dependency
-from scheduler.model.spec.transfers import Input, Subset
+from scheduler.model.spec.transfers import Subset
 
 
 class Step(NamedTuple):
@@ -29,13 +28,6 @@ class Step(NamedTuple):
     spec: JobSpec
     needs: tuple[int, ...] = ()
     rerun_of: int = 0
-
-
-def with_needs(spec: JobSpec, needed: Sequence[tuple[int, JobSpec]]) -> JobSpec:
-    """Return a spec that starts after the given (ID, spec) jobs have succeeded, with their artifacts as inputs."""
-    after = (*spec.queueing.after, *(Dependency(After.OK, id_) for id_, _ in needed))
-    inputs = (*spec.files.inputs, *(Input(id_) for id_, needed_spec in needed if needed_spec.files.artifacts))
-    return replace(spec, queueing=replace(spec.queueing, after=after), files=replace(spec.files, inputs=inputs))
 
 
 def plan_rerun(

@@ -5,7 +5,7 @@ from functools import partial
 
 from scheduler.components import Components
 from scheduler.home.archived import FinishedJob
-from scheduler.home.artifacts import archives_of_input, artifacts_of
+from scheduler.home.artifacts import archives_of_input, artifacts_of, with_ancestors
 from scheduler.home.jobs import Job
 from scheduler.home.runs import runs_of
 from scheduler.model.job import JobKind, JobSpec
@@ -24,6 +24,7 @@ class LedgerQueries:
         self.runs_of = partial(runs_of, home.jobs)
         self.workflow_jobs = home.jobs.of_workflow
         self.artifacts_of = partial(artifacts_of, home.jobs)
+        self.with_ancestors = partial(with_ancestors, home.jobs)
         self.archives_of_input = partial(archives_of_input, home.jobs)
         self.jobs_to_archive = home.jobs_to_archive
         self.watched_archived_jobs = home.eligibility.job_watches.deferred_ids

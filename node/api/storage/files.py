@@ -182,7 +182,9 @@ async def list_artifacts(services: Services, request: tuple[str, Input]) -> Arch
     """Return the artifacts of a local job to a node that runs a task which has them as input."""
     owner, source = request
     await services.jobs.recall([source.job])
+    sources = services.jobs.machine.with_ancestors(source)
+    await services.jobs.recall(each.job for each in sources)
     try:
-        return services.jobs.machine.artifacts_of(owner, source)
+        return [archive for each in sources for archive in services.jobs.machine.artifacts_of(owner, each)]
     except (UnknownJob, OperationNotAllowed) as error:
         raise NotFound(str(error)) from None

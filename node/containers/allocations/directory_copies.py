@@ -37,24 +37,33 @@ from fofoca.sync_manifest import (
 from node.containers.allocations.live_artifacts import declared_paths
 
 Report = dict[str, list[str]]
+RECEIVED = "/received"
+"""The note with the mode, time and path of each input that a step need not return. It stays on the node."""
 
 
 def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) -> tuple[list[str], bytes]:
     """Return the paths in a finished task's directory that differ from its manifest, and the report, if it needs one.
 
     `written` has at least the files that the task has written to. After `bytes_max` bytes have been compared, all
-    further files of it count as changed. So do the results of other jobs, whatever their content is now.
+    further files of it count as changed. So do the results of other jobs, unless `note_received` has listed them.
     """
     if not os.path.lexists(directory / MANIFEST):  # The client recognizes the results by it.
         (directory / MANIFEST).touch(exist_ok=False)
     manifest = read_manifest(directory)
     is_exact = REPORT in manifest
     report = read_report(directory)
+    inputs = set(report.pop(RECEIVED, ()))
     statuses = dict(walk(directory, report))
     changed = []
     for name, status in statuses.items():
         before = manifest.get(name, "")
-        if stat.S_ISDIR(status.st_mode):
+        is_input = f"{stamp(status)}/{name}" in inputs
+        if is_input and stat.S_ISDIR(status.st_mode):
+            is_same = True
+        elif is_input and name in report:  # A task can restore a file's time after it has changed the content.
+            bytes_max -= status.st_size
+            is_same = bytes_max >= 0 and content_of(fingerprint(directory / name)) == content_in(report[name][-1])
+        elif stat.S_ISDIR(status.st_mode):
             is_same = not is_exact or before in (DIRECTORY, DIRECTORY + stamp(status))
         elif before and not os.path.lexists(written / name):
             is_same = True
@@ -64,7 +73,7 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
             is_same = before.startswith(f"f:{status.st_size}:") and (not is_exact or before.endswith(stamp(status)))
             bytes_max -= status.st_size * is_same
             is_same = is_same and bytes_max >= 0 and content_of(fingerprint(directory / name)) == content_of(before)
-        if not is_same or name in report:
+        if not is_same or (name in report and not is_input):
             changed.append(name)
     if not is_exact:
         return changed, b""
@@ -81,6 +90,19 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
     return sorted({*changed, *parents}), encode_report(report)
 
 
+def note_received(directory: Path) -> None:
+    """Record the results of other jobs that a copy has, so that `changed_files` omits those that stay the same."""
+    report = read_report(directory)
+    inputs = ((name, status) for name, status in walk(directory) if name in report or stat.S_ISDIR(status.st_mode))
+    report[RECEIVED] = [f"{stamp(status)}/{name}" for name, status in inputs]
+    _write_report(directory, report)
+
+
+def _write_report(directory: Path, report: Report) -> None:
+    (directory / REPORT).unlink(missing_ok=True)
+    (directory / REPORT).write_bytes(encode_report(report))
+
+
 def _has_changed(directory: Path, repository: str, manifest: dict[str, str]) -> bool:
     """Return whether a task has written to a Git repository. Even `git status` rewrites the index."""
     return any(
@@ -90,14 +112,21 @@ def _has_changed(directory: Path, repository: str, manifest: dict[str, str]) -> 
     )
 
 
-def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Sequence[Path] = ()) -> bool:
+def inherit(
+    staged: Path,
+    directory: Path,
+    manifest: dict[str, str],
+    layers: Sequence[Path] = (),
+    *,
+    is_same_directory: bool = False,
+) -> bool:
     """Move the extracted results of another job into a copy, if it is one of the same directory. Return whether it is.
 
     A file that the user has edited between the two submissions stays as it is. `layers` has the lower layers of the
-    copy, if `directory` is the upper one.
+    copy, if `directory` is the upper one. `is_same_directory` covers one that was renamed before a rerun.
     """
     base = read_manifest(staged)
-    if REPORT not in manifest or _origin(base) != _origin(manifest):
+    if REPORT not in manifest or not (REPORT in base if is_same_directory else _origin(base) == _origin(manifest)):
         return False
     report = read_report(directory)
     earlier = read_report(staged)
@@ -120,8 +149,7 @@ def inherit(staged: Path, directory: Path, manifest: dict[str, str], layers: Seq
             _delete(directory, name, layers)
     for name, status in directories.items():
         os.utime(directory / name, ns=(status.st_mtime_ns, status.st_mtime_ns))
-    (directory / REPORT).unlink(missing_ok=True)
-    (directory / REPORT).write_bytes(encode_report(report))
+    _write_report(directory, report)
     return True
 
 

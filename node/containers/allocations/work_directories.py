@@ -28,6 +28,7 @@ from node.containers.allocations.directory_copies import (
     changed_files,
     hide_deleted_artifacts,
     inherit,
+    note_received,
     remove_artifacts,
     repeat_deletions,
 )
@@ -43,7 +44,7 @@ from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.gang_members import runs_script
 from scheduler.model.spec.files import Content, Files
-from scheduler.model.spec.transfers import WORK_TARGET, Input, is_pattern
+from scheduler.model.spec.transfers import WORK_TARGET, Input, inputs_not_passed_on, is_pattern
 from scheduler.model.task import Allocation, Result
 
 ARTIFACTS_CALL = Method("job.artifacts", msgpack(tuple[str, Input]), msgpack(list[tuple[str, str]]))
@@ -119,6 +120,8 @@ class WorkDirectories:
         manifest = await trio.to_thread.run_sync(read_manifest, directory) if is_copy else {}
         for digest, subdirectory in inputs:
             await self._add_input(name, LayerKey(owner, digest, file_ids), directory, subdirectory, manifest)
+        if manifest and inputs_not_passed_on(requested.inputs):
+            await trio.to_thread.run_sync(note_received, directory)
         await self._restore(allocation, directory, file_ids)
         if shared_count and not self._mounted:  # A container's runtime first applies the size limit.
             await trio.to_thread.run_sync(mount_layers, self._root / name, self._layers[name])
@@ -142,13 +145,15 @@ class WorkDirectories:
         self, container: str, archive: LayerKey, directory: Path, below: str, manifest: dict[str, str]
     ) -> None:
         """Extract an input. With a manifest, the results from a copy of the same directory are also merged."""
+        is_own = below.startswith(INHERITED)
         is_merged = False
         if manifest:
             await self._extract(archive, directory, INHERITED)
-            layers = self._layers.get(container, ())
-            is_merged = await trio.to_thread.run_sync(inherit, directory / INHERITED, directory, manifest, layers)
+            merge = partial(inherit, directory / INHERITED, directory, manifest, is_same_directory=is_own)
+            is_merged = await trio.to_thread.run_sync(merge, self._layers.get(container, ()))
             await trio.to_thread.run_sync(shutil.rmtree, directory / INHERITED)
-        if not below.startswith(INHERITED) and (below or not is_merged):
+        below = "" if is_own else below
+        if below or not is_merged:
             await self._extract(archive, directory, below)
 
     async def _link_packages(self, container: str, owner: str, digest: str) -> bool:

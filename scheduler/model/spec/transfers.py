@@ -15,6 +15,12 @@ INPUTS_MAX = 20_000
 SUBSET_ITEMS_MAX = 80_000
 """The limit on the subsets of a job, together with their uploads and inputs."""
 PATH_LENGTH_MAX = 1024
+MANIFEST = ".fofoca-sync"
+"""The artifact of each job that runs in a copy of a directory (see fofoca/sync_manifest.py)."""
+MERGED_INPUT = ".fofoca-inherited"
+"""The directory of an input that is merged into a copy. The job returns these files again, for its own dependents."""
+STEP_INPUT = f"{MERGED_INPUT}/step"
+"""Like MERGED_INPUT, for a step whose dependents have the same input. The step returns only its own changes."""
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 DIGEST_EXPECTED = "Use the digest of an uploaded archive, which is `sha256:` and 64 lowercase hexadecimal digits."
 
@@ -35,6 +41,11 @@ class Subset(Part, frozen=True):
     inputs: tuple[Input, ...] = ()
     is_checkpoint: bool = False
     """Whether a rerun has added the upload, which has the artifacts of the task's earlier run."""
+
+
+def inputs_not_passed_on(inputs: tuple[Input, ...]) -> tuple[Input, ...]:
+    """Return the inputs that a job's results omit, and that a job which continues its work therefore needs too."""
+    return inputs if all(each.directory == STEP_INPUT for each in inputs) else ()
 
 
 def is_pattern(path: str) -> bool:
