@@ -339,14 +339,14 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     def shares_containers(self) -> bool:
         """Whether several tasks may run one after another in the same container.
 
-        The elements of a batch script's array do so automatically if they use the host's file system and network,
-        because a task then leaves no state in the container.
+        The tasks of an array do so automatically if they use the host's file system and network, because a task then
+        leaves no state in the container.
         """
         if self.gang is not None:
             return False
         needs_own = self.files.has_work_directory or self.life.stdin_open
-        is_script_array = self.is_batch_script and self.array is not None and not needs_own
-        return self.reuse or (is_script_array and self.image == HOST_IMAGE and self.network == HOST_NETWORK)
+        is_on_host = self.image == HOST_IMAGE and self.network == HOST_NETWORK
+        return self.reuse or (self.array is not None and is_on_host and not needs_own)
 
     @property
     def node_request(self) -> Resources:

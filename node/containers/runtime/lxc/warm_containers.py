@@ -29,7 +29,6 @@ from node.containers.runtime.lxc.login_mounts import OWN_QUEUES, SESSIONS
 from node.containers.runtime.lxc.paths import PROGRAM, QUEUES
 from node.containers.runtime.protocol import RecoveredContainer
 from node.containers.runtime.spec import LOG_BYTES_MIN, ContainerSpec, Session
-from node.host.mounts.shared_directory import uses_temporary
 from node.host.process_tree import only_child
 
 log = logs.get("runtime")
@@ -433,8 +432,7 @@ def can_share(spec: ContainerSpec) -> bool:
         return False
     if spec.session is not None:
         folders = spec.host_folders
-        # The cleanup between tasks empties /tmp, which would delete a shared directory below it.
-        return folders is not None and folders.system and spec.host_network and not uses_temporary(folders.shared)
+        return folders is not None and folders.system and spec.host_network
     return mounts.TEMPORARY in directories and not (spec.host_folders or spec.host_network or spec.script)
 
 

@@ -30,6 +30,7 @@
 
 enum {
     REMOVED_MAX = 2000,
+    SHARED_MAX = 8,
     TEXTS_MAX = 1 << 18,
     WORDS_MAX = 1 << 17,
     IDLE_TIMEOUT_MS = 30000,
@@ -51,6 +52,9 @@ static struct {
     int file_fd, removed;
     int unmeasured_link; /* the supervisor's connection until it has measured the command's files, and then -1 */
     FILE *mounts;
+    /* The entries of /tmp before the first command. They lead to the directories that a lab shares with the job. */
+    struct stat shared[SHARED_MAX];
+    int shared_count;
 } host_user;
 
 int listen_at(const char *path, char **command) {
@@ -83,7 +87,31 @@ static void await_measurement(void) {
     }
 }
 
-/* Delete a directory's content and return whether it is now empty. A mount point inside it counts as a failure. */
+/* Record the entries that a directory has before the first command. Return whether all of them were recorded. */
+static int find_shared(const char *path) {
+    DIR *list = opendir(path);
+    int ok = list != NULL;
+    for (struct dirent *entry; ok && (errno = 0, entry = readdir(list));) {
+        if (strcmp(entry->d_name, ".") && strcmp(entry->d_name, "..")) {
+            ok = host_user.shared_count < SHARED_MAX &&
+                 fstatat(dirfd(list), entry->d_name, host_user.shared + host_user.shared_count++,
+                         AT_SYMLINK_NOFOLLOW) == 0;
+        }
+    }
+    return ok && !errno && closedir(list) == 0;
+}
+
+static int is_shared(const struct stat *status) {
+    for (int i = 0; i < host_user.shared_count; i++) {
+        if (host_user.shared[i].st_dev == status->st_dev && host_user.shared[i].st_ino == status->st_ino) {
+            return 1;
+        }
+    }
+    return 0;
+}
+
+/* Delete what the commands have added to a directory, and return whether that succeeded. A new mount point inside it
+ * counts as a failure. */
 static int empty_directory(int directory) {
     DIR *list = directory < 0 ? NULL : fdopendir(directory);
     struct stat top, status;
@@ -97,7 +125,11 @@ static int empty_directory(int directory) {
             if (!strcmp(name, ".") || !strcmp(name, "..")) {
                 continue;
             }
-            ok = fstatat(directory, name, &status, AT_SYMLINK_NOFOLLOW) == 0 && status.st_dev == top.st_dev;
+            ok = fstatat(directory, name, &status, AT_SYMLINK_NOFOLLOW) == 0;
+            if (ok && is_shared(&status)) {
+                continue;
+            }
+            ok = ok && status.st_dev == top.st_dev;
             if (ok && S_ISDIR(status.st_mode)) {
                 if ((status.st_mode & 0700) != 0700) {
                     ok = fchmodat(directory, name, 0700, 0) == 0;
@@ -356,6 +388,9 @@ int serve(char **arguments) {
     host_user.file = arguments[1];
     if (host_user.uid && !open_launch_report()) {
         die(NOT_EXECUTED, "cannot open the launcher's report channel");
+    }
+    if (host_user.uid && !find_shared("/tmp")) {
+        die(NOT_EXECUTED, "cannot list /tmp");
     }
     sigset_t ended;
     sigemptyset(&ended);
