@@ -1,7 +1,7 @@
 """Measure the throughput of an array of short jobs on eight nodes, compared with Slurm, HyperQueue and raw LXC.
 
     python benchmarks/queue/throughput.py [--jobs 10000] [--containers 1000] [--rounds 3] [--counts] [--json]
-        [--runtimes process,lxc,sbatch] [--kinds array,separate,reuse,no-network] [--hyperqueue PYTHON]
+        [--runtimes process,lxc,sbatch,sweeps] [--kinds array,separate,reuse,no-network] [--hyperqueue PYTHON]
 
 Every job runs /bin/true on one processor, and each node has 16. The time is measured from submission until the last job
 finishes.
@@ -14,6 +14,8 @@ finishes.
 - The posix_spawn limit is the rate of loops that do nothing but start /bin/true.
 - Slurm is tuned for short jobs. It is compared with Fofoca's `sbatch --array` of an empty script, run by an
   unprivileged account on four nodes with LXC. workflows.py measures separate `sbatch` commands.
+- `sweeps` times `fofoca submit --wait` with default settings on four nodes, as an array and with --each-line: for
+  an unprivileged account beside `sbatch --array`, for root with and without an image, and with plain processes.
 - HyperQueue runs its server and eight workers in the given Python, which must have its package. It has no journal, so a
   crash loses its queue. Its client polls once a second, so the comparison needs at least 10,000 tasks. Its output
   files are turned off, because Fofoca creates none for a silent task either. The client has its own process, because
@@ -41,7 +43,7 @@ import sys
 import tempfile
 import time
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ProcessPoolExecutor, ThreadPoolExecutor
 from contextlib import AbstractContextManager, nullcontext
 from functools import partial
@@ -52,7 +54,7 @@ import steps
 import trio
 from counts import EVENTS, counted
 from goals import Goal, as_json, show
-from lab import Client, agents_cpu_s, host_cpu_s, job, lab
+from lab import Client, agents_cpu_s, command, host_cpu_s, job, lab
 
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
@@ -106,6 +108,8 @@ with LocalCluster(os.getcwd()) as cluster:
 """
 
 Row = dict[str, float]
+Cases = dict[str, tuple[steps.Run, list[str], int]]
+"""The submission host, the command and the number of tasks of each row."""
 Watched = Callable[[], AbstractContextManager[None]]
 
 
@@ -131,6 +135,8 @@ def main() -> None:
     if "sbatch" in runtimes:
         rows |= measure_sbatch(scripts, rounds)
         rows |= measure_slurm(scripts, rounds)
+    if "sweeps" in runtimes:
+        rows |= measure_sweeps(scripts, containers, rounds)
     report(rows, options.jobs, options.json)
 
 
@@ -139,7 +145,7 @@ def parse_options() -> argparse.Namespace:
     parser.add_argument("--jobs", type=int, default=HYPERQUEUE_JOBS_MIN, help="Maximum number of tasks in a round.")
     parser.add_argument("--containers", type=int, default=1000, help="Number of tasks if each has a new container.")
     parser.add_argument("--rounds", type=int, default=3)
-    parser.add_argument("--runtimes", default="process,lxc,sbatch")
+    parser.add_argument("--runtimes", default="process,lxc,sbatch", help="Groups of rows, also `sweeps`.")
     parser.add_argument("--kinds", default="array,separate,reuse", help=f"Rows for LXC, from {', '.join(LXC_KINDS)}.")
     parser.add_argument("--hyperqueue", metavar="PYTHON", help="Python interpreter with the hyperqueue package.")
     parser.add_argument("--counts", action="store_true", help="Count the agents' kernel events with perf.")
@@ -228,6 +234,47 @@ def measure_sbatch(jobs: int, rounds: int) -> dict[str, Row]:
         return {"fofoca, sbatch": measure_command(run, empty_array_command(directory, jobs), jobs, rounds)}
 
 
+def measure_sweeps(jobs: int, containers: int, rounds: int) -> dict[str, Row]:
+    """Measure arrays and sweeps of commands. The rounds of a lab's rows alternate."""
+
+    def as_root(words: Sequence[str]) -> str:
+        return subprocess.run(words, stdout=subprocess.PIPE, text=True, check=True, cwd=project).stdout
+
+    def array_and_sweep(name: str, run: steps.Run, directory: Path, count: int, *options: str) -> Cases:
+        table = directory / f"{count}.txt"
+        table.write_text("".join(f"value-{number}\n" for number in range(count)))
+        table.chmod(0o644)
+        submit = [command(), "submit", "--wait", *options]
+        return {
+            f"{name}, array": (run, [*submit, "--array", f"1-{count}", "--", "true"], count),
+            f"{name}, sweep": (run, [*submit, "--each-line", str(table), "--", "true", "{}"], count),
+        }
+
+    with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as name:
+        project = Path(name)
+        with steps.fofoca_lab(SBATCH_NODES, CPUS) as (as_account, home):
+            rows = measure_in_turn(
+                rounds,
+                {"account, sbatch": (as_account, empty_array_command(home, jobs), jobs)}
+                | array_and_sweep("account", as_account, home, jobs)
+                | array_and_sweep("root", as_root, project, jobs)
+                | array_and_sweep("root, image", as_root, project, containers, "--image", "busybox"),
+            )
+        with lab(SBATCH_NODES, CPUS, "process"):
+            return rows | measure_in_turn(rounds, array_and_sweep("processes", as_root, project, jobs))
+
+
+def measure_in_turn(rounds: int, cases: Cases) -> dict[str, Row]:
+    def rate(run: steps.Run, words: list[str], count: int) -> float:
+        return measure_command(run, words, count, 1)["jobs_per_s"]
+
+    results: dict[str, list[Row]] = defaultdict(list)
+    for _ in range(rounds):
+        for name, (run, words, count) in cases.items():
+            results[name].append(ours(partial(rate, run, words), count, 1, counts=False, warm_up=False))
+    return {name: combined(round_results) for name, round_results in results.items()}
+
+
 def measure_slurm(jobs: int, rounds: int) -> dict[str, Row]:
     if reason := slurm.missing():
         print(f"skipping Slurm: {reason}", file=sys.stderr)
@@ -236,8 +283,8 @@ def measure_slurm(jobs: int, rounds: int) -> dict[str, Row]:
         return {"slurm": summary([jobs / cluster.array(jobs) for _ in range(rounds)], jobs)}
 
 
-def measure_command(run: steps.Run, command: list[str], jobs: int, rounds: int) -> Row:
-    return summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, command)], jobs)
+def measure_command(run: steps.Run, words: list[str], jobs: int, rounds: int) -> Row:
+    return summary([jobs * 1000 / took_ms for took_ms in steps.times_ms(run, rounds, words)], jobs)
 
 
 def empty_array_command(directory: Path, jobs: int) -> list[str]:
@@ -282,8 +329,8 @@ def hyperqueue(python: str, jobs: int, rounds: int) -> Row:
     with tempfile.TemporaryDirectory(prefix="fofoca-bench.") as directory:
         arguments = [str(number) for number in (jobs, rounds, NODES, CPUS)]
         host_s = host_cpu_s()
-        command = [python, "-c", HYPERQUEUE_CLUSTER, HYPERQUEUE_CLIENT, *arguments]
-        done = subprocess.run(command, cwd=directory, capture_output=True, text=True, check=True)
+        words = [python, "-c", HYPERQUEUE_CLUSTER, HYPERQUEUE_CLIENT, *arguments]
+        done = subprocess.run(words, cwd=directory, capture_output=True, text=True, check=True)
         host_s = host_cpu_s() - host_s
     took = [line.split()[1:] for line in done.stdout.splitlines() if line.startswith("took ")]
     cpu_s = sum(float(cpu_s) for _, cpu_s in took)
@@ -338,10 +385,10 @@ async def _raw_round(
 
 def _execute(runtime: LxcRuntime, container: ContainerSpec) -> int:
     directory = runtime._index.directory(container.name)
-    command, env = runtime._command(container, directory)
+    words, env = runtime._command(container, directory)
     ready = os.open(directory.path / "ready", os.O_RDONLY | os.O_NONBLOCK)  # The hook signals readiness.
     try:
-        done = subprocess.run(command, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=False)
+        done = subprocess.run(words, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, check=False)
         return done.returncode
     finally:
         os.close(ready)
@@ -363,6 +410,11 @@ def goals(rows: dict[str, Row]) -> list[Goal]:
         *compare("fofoca, sbatch", "slurm", 10.0),
         *compare("fofoca, lxc", "raw lxc-execute", 1.1),
         *compare("fofoca, lxc, separate jobs", "raw lxc-execute", 0.9),
+        *compare("account, sweep", "account, sbatch", 0.8),
+        *compare("root, sweep", "root, array", 0.8),
+        *compare("root, image, sweep", "root, image, array", 0.8),
+        *compare("processes, sweep", "processes, array", 0.8),
+        *compare("root, array", "root, image, array", 1.0),
     ]
 
 
@@ -371,7 +423,7 @@ def report(rows: dict[str, Row], jobs: int, in_json: bool) -> None:
         figures = {f"{system}: {metric}": round(v, 1) for system, row in rows.items() for metric, v in row.items()}
         print(json.dumps({"jobs": jobs, **figures, "goals": as_json(goals(rows))}))
         return
-    print(f"short tasks on eight nodes; load before {os.getloadavg()[2]:.1f}")
+    print(f"short tasks; load before {os.getloadavg()[2]:.1f}")
     print(f"{'':63}{'CPU ms per task':>27}")
     print(
         f"{'':27}",
