@@ -233,6 +233,7 @@ class NodeRanges(NodePart):
             slots=0,
             timeline=request.timeline,
             extended=bind.extended,
+            rows=bind.rows,
         )
         claim = claim_of(request.owner, request.spec)._replace(is_slot=True)
         end_s = fx.now + occupancy_s(request.spec, self._config)

@@ -6,16 +6,18 @@ worthwhile, how long it is, and when to shorten it.
 """
 
 from collections.abc import Iterable
-from itertools import count
+from itertools import accumulate, count
 from math import inf
 
 import msgspec
+from msgspec.structs import replace
 
 from scheduler.core.effects import Effects
 from scheduler.core.records import META, RANGE, Rows
 from scheduler.core.response_times import LONGEST_FACTOR, ResponseTimes
 from scheduler.home.attempts import AdmitOptions
 from scheduler.home.bound_range import PER_SLOT_MIN, BoundRange
+from scheduler.home.home_only_fields import with_short_array
 from scheduler.home.jobs import Job
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.restart_policy import RestartPolicy
@@ -32,15 +34,18 @@ from scheduler.model.messages import (
     RangeRefused,
     RangeStatus,
 )
-from scheduler.model.ranges import Ranges, index_ranges, size
+from scheduler.model.ranges import Ranges, RangeSequence, index_ranges, size
+from scheduler.model.row_limits import row_bytes
 from scheduler.model.task import AllocationId
 from scheduler.model.task_range import (
     FIRST_ATTEMPT,
     LONG_RUNNING_S,
+    RANGE_ROWS_BYTES_MAX,
     RANGE_TASKS_MAX,
     RANGES,
     RANGES_FOR_ALL,
     RangeId,
+    RangeRows,
     can_use_ranges,
     occupancy_s,
 )
@@ -118,21 +123,21 @@ class HomeRanges(HomeComponent):
             length = 0
         if length and job.record.own_time_limits and job.task_time_limits:  # A range has only one time limit.
             length = 0
-        if not length:
+        positions = _take_tasks(job, length, slots)
+        if not positions:
             for _ in range(slots):
                 self._task_actions.request_attempt(fx, job, node, reason, options)
             return
-        positions = job.take_open(length)
         id_ = RangeId(job.id, self._boot_epoch, next(self._numbers))
-        unreported = {job.indices[position] for first, last in positions for position in range(first, last + 1)}
+        indices = _indices_at(job, positions)
         bound = BoundRange(
             id=id_,
             node=node,
             boot_epoch=self._view.boot_epoch(node),
             slots=slots,
-            left=unreported,
+            left=set(indices),
             bound_s=fx.now,
-            keep=length,
+            keep=len(indices),
             reason=reason,
             terms=AttemptTerms.of(job.starting_spec),
             record=job.record,
@@ -140,11 +145,13 @@ class HomeRanges(HomeComponent):
         if self._may_extend(job, fx.now):
             self._extended[id_] = bound
         request = self._attempts.make_admit_request(job, node, (), bound.boot_epoch, options)
+        request = replace(request, spec=with_short_array(replace(request.spec, rows=None), indices))
         if job.streaks is not None:
             failures_max = job.streaks.range_failures_max(job.succeeded_count)
         else:
             failures_max = 1
-        bound.request = BindRange(id_, request, positions, slots, id_ in self._extended, failures_max)
+        is_extended = id_ in self._extended
+        bound.request = BindRange(id_, request, positions, slots, is_extended, failures_max, _rows_of(job, indices))
         end_s = fx.now + occupancy_s(job.starting_spec, self._config)
         self._view.claim(("range", id_), node, job.starting_spec.request * slots, end_s)
         self._track(fx, job, bound)
@@ -154,7 +161,8 @@ class HomeRanges(HomeComponent):
         node = self._view.get(name) if job.spec.array is not None else None
         if node is None or _awaits_image(job, node):
             return False
-        supported = node.labels.get(RANGES) == RANGES_FOR_ALL
+        can_send = job.spec.rows is None or self._cluster_version.allows(11)
+        supported = can_send and node.labels.get(RANGES) == RANGES_FOR_ALL
         is_worthwhile = job.range_sizer.favours_ranges and name not in job.range_sizer.no_range_nodes
         return supported and is_worthwhile and not job.has_retries and can_use_ranges(job.starting_spec)
 
@@ -408,6 +416,29 @@ def _range_length(job: Job, slots: int, all_slots: int) -> int:
     if length > slots or (length == slots and job.range_sizer.known):
         return length
     return 0
+
+
+def _take_tasks(job: Job, length: int, slots: int) -> Ranges:
+    """Take up to `length` ready tasks whose rows fit into one range, or none if too few fit to fill the slots."""
+    positions = job.take_open(length)
+    if job.spec.rows is None:
+        return positions
+    indices = _indices_at(job, positions)
+    total_bytes = accumulate(row_bytes(job.spec.rows.values[index - 1]) for index in indices)
+    fitting = sum(total <= RANGE_ROWS_BYTES_MAX for total in total_bytes)
+    if fitting == length:
+        return positions
+    job.return_unstarted(indices)
+    return job.take_open(fitting) if fitting >= slots else ()
+
+
+def _indices_at(job: Job, positions: Ranges) -> list[int]:
+    return [job.indices[position] for position in RangeSequence(positions)]
+
+
+def _rows_of(job: Job, indices: Iterable[int]) -> RangeRows | None:
+    table = job.spec.rows
+    return table and RangeRows(table.columns, {index: table.values[index - 1] for index in indices})
 
 
 def _mark_started(bound: BoundRange, index: int) -> bool:

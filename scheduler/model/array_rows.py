@@ -1,8 +1,8 @@
 """Give each task of an array one row of a table, as arguments and as environment variables.
 
-The home node fills in the placeholders, so a node receives an ordinary command and never the table. A value replaces a
-placeholder inside one argument, and is not parsed again. Placeholders in the code of `sh -c` or `python -c` are
-refused, because the interpreter would execute the value.
+A node receives an ordinary command, or the rows of its task range, and never the table. A value replaces a placeholder
+inside one argument, and is not parsed again. Placeholders in the code of `sh -c` or `python -c` are refused, because
+the interpreter would execute the value.
 """
 
 import re

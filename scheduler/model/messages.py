@@ -22,7 +22,7 @@ from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.service import FinalExit, Instances
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint, Result
-from scheduler.model.task_range import Indices, RangeId, RangeProgress
+from scheduler.model.task_range import Indices, RangeId, RangeProgress, RangeRows
 from scheduler.model.write_lease import LeaseTerms
 
 BATCH_MAX = 1000
@@ -777,6 +777,8 @@ class BindRange(Item, frozen=True, tag="range"):
     """Whether the range may start tasks for `EXTENDED_RANGE_S`."""
     failures_max: int = 0
     """See `TaskRange.failures_max`."""
+    rows: RangeRows | None = None
+    """See `TaskRange.rows`. Release 0.10 would ignore this field, so it needs cluster version 11."""
 
 
 class CheckRange(Item, frozen=True, tag="range?"):

@@ -12,11 +12,13 @@ from typing import Annotated
 
 import msgspec
 
+from scheduler.model.array_rows import with_own_row
 from scheduler.model.config import SchedulerConfig, expected_run_s
 from scheduler.model.job import JobSpec
 from scheduler.model.option_row import RANGE
 from scheduler.model.ranges import Ranges, RangeSequence
 from scheduler.model.report import RANGES as RANGES
+from scheduler.model.spec.rows import Rows
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.used_options import option_preventing
 
@@ -27,6 +29,8 @@ EXTENDED_RANGE_S = 5.0
 LONG_RUNNING_S = 0.5
 """The run time after which a task leaves its range, takes its slot along and becomes a regular allocation."""
 RANGE_TASKS_MAX = 1000
+RANGE_ROWS_BYTES_MAX = 512 << 10
+"""The size of the rows of one range. With the rest of the largest spec, they fit into one message."""
 ARRAY_TASKS_MIN = 50
 """The minimum array size for ranges. Smaller arrays finish before a range would pay off."""
 FIRST_ATTEMPT = 1
@@ -49,6 +53,13 @@ class RangeId(msgspec.Struct, frozen=True, gc=False, array_like=True):
         return f"{self.job}.{self.boot_epoch}.{self.number}"
 
 
+class RangeRows(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The part of a sweep's table that belongs to one range. `values` has the row of each task, by index."""
+
+    columns: tuple[str, ...]
+    values: dict[int, tuple[str, ...]]
+
+
 class TaskRange(msgspec.Struct, frozen=True, gc=False):
     """A range, with all the data that a node needs to run it."""
 
@@ -63,6 +74,8 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
     extended: bool = False
     failures_max: int = 0
     """The number of consecutive failures after which a slot starts no more tasks, or 0 for no limit."""
+    rows: RangeRows | None = None
+    """The rows that fill the placeholders of `spec`, which has no table."""
 
     @property
     def duration_s(self) -> float:
@@ -76,7 +89,11 @@ class TaskRange(msgspec.Struct, frozen=True, gc=False):
     def allocation(self, index: int) -> Allocation:
         """Return the allocation that a task of this task range would have if it had been scheduled individually."""
         id_ = AllocationId(self.id.job, index, FIRST_ATTEMPT)
-        return Allocation(id_, self.home, self.owner, self.spec, timeline=self.timeline)
+        spec = self.spec
+        if self.rows is not None:
+            only_row = Rows(columns=self.rows.columns, values=(self.rows.values[index],))
+            spec = with_own_row(msgspec.structs.replace(spec, rows=only_row), 1)
+        return Allocation(id_, self.home, self.owner, spec, timeline=self.timeline)
 
 
 class RangeProgress(msgspec.Struct, frozen=True, gc=False, array_like=True):

@@ -15,7 +15,7 @@ _SET_BY_THE_AGENT = (
     Option("", "request", API_ONLY, "The requested resources.", fast=TEMPLATE),
     Option("", "image_digest", API_ONLY, "The resolved image.", fast=TEMPLATE),
     Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE),
-    Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=RANGE),
+    Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=TEMPLATE),
     Option("", "nodes_needed", API_ONLY, "The estimated size of a flexible gang.", fast=TEMPLATE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE),
     Option("", "attached", API_ONLY, "A client that reads the output."),

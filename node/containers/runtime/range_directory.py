@@ -6,7 +6,8 @@
     session   The host user to run as, if any, as encoded by launcher.py.
     tasks     One fixed-length record per task: NUL-terminated fields, NUL padding, and a
               dot. A field's first letter gives its type: p for position, n for name,
-              l for label, and otherwise as in `session` or in lxc/template.py.
+              l for label, and otherwise as in `session` or in lxc/template.py. w is the
+              number of words at the end of `command` that the fields W replace.
     config, groups, layer
               The template for the tasks' containers, if each gets a new one (lxc/template.py).
     orders.N  The supervisor directives for the workers from number N on.
@@ -20,7 +21,9 @@ Nothing is synced. After a power loss, only the tasks whose exit is in the journ
 import enum
 import os
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import takewhile
+from operator import eq
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,7 +33,10 @@ from node.containers.runtime.errors import SpecError
 from node.containers.runtime.protocol import Exit
 from node.containers.runtime.spec import ContainerSpec
 
-TASK_BYTES_MAX = 1 << 14
+TASK_BYTES_MAX = 1 << 17
+"""With `launcher.COMMAND_BYTES_MAX`, a task's record fits into a worker's buffer for a command."""
+TASKS_BYTES_MAX = 4 << 20
+"""The maximum size of the file `tasks`, in which every record is as long as the longest."""
 JOURNAL_BYTES_MAX = 16 << 20
 """The maximum size of one journal read. A thousand tasks write at most 10 MiB."""
 
@@ -61,21 +67,34 @@ class JournalEntry(NamedTuple):
         return parse_exit({key: value for key, _, value in pairs})
 
 
+def argument_fields(common: Sequence[str], own: Sequence[str]) -> Iterator[str]:
+    """Yield the fields of a task's record that turn the end of the range's command into the task's own."""
+    if own != common:
+        shared = sum(takewhile(bool, map(eq, common, own)))
+        yield f"w{len(common) - shared}"
+        yield from (f"W{word}" for word in own[shared:])
+
+
 class RangeDirectory(ContainerDirectory):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self._lock = self._tasks = -1
         self._task_bytes = self._read_bytes = 0
 
-    def fill(self, spec: ContainerSpec, files: Mapping[str, bytes], tasks: Sequence[Iterable[str]]) -> None:
-        """Create the directory with the fields of each task. The caller must call `close` later.
+    def fill(self, spec: ContainerSpec, files: Mapping[str, bytes], tasks: Sequence[Iterable[str]]) -> int:
+        """Create the directory with the fields of as many leading tasks as fit, and return their number.
 
-        Raises SpecError or OSError.
+        The caller must call `close` later. Raises SpecError or OSError.
         """
-        joined = ("\0".join((f"p{position}", *texts)) for position, texts in enumerate(tasks))
-        records = [text.encode("utf-8", "surrogateescape") for text in joined]
-        self._task_bytes = max(map(len, records)) + 3  # at least two NULs, and the dot
-        if self._task_bytes > TASK_BYTES_MAX:
+        records: list[bytes] = []
+        for position, texts in enumerate(tasks):
+            record = "\0".join((f"p{position}", *texts)).encode("utf-8", "surrogateescape")
+            task_bytes = max(self._task_bytes, len(record) + 3)  # at least two NULs, and the dot
+            if task_bytes > TASK_BYTES_MAX or task_bytes * (position + 1) > TASKS_BYTES_MAX:
+                break
+            self._task_bytes = task_bytes
+            records.append(record)
+        if not records:
             raise SpecError(f"A task's own settings are longer than {TASK_BYTES_MAX} bytes in total.")
         self.create(spec)
         padded = b"".join(record.ljust(self._task_bytes - 1, b"\0") + b"." for record in records)
@@ -83,6 +102,7 @@ class RangeDirectory(ContainerDirectory):
             self.write_in_place(name, content)
         self._lock = self.lock()
         self._tasks = os.open(f"{self.path}/tasks", os.O_RDONLY | os.O_CLOEXEC)
+        return len(records)
 
     def start(
         self, program: Sequence[str], workers: range, directives: Iterable[tuple[str, object]]

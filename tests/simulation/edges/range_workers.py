@@ -108,7 +108,7 @@ class SimulatedRange(RangeDirectory):
         """Run a task, and return whether it finished before it became a long-running task."""
         work = range_of(self._common)
         allocation = work.allocation(work.indices()[position])
-        spec = task_spec(self._common, allocation, self._networks.pop(str(allocation.id), None))
+        spec = task_spec(self._common, work, allocation.id.index, self._networks.pop(str(allocation.id), None))
         spec = replace(spec, labels=labels_of(allocation))
         self._record(JournalStep.BEGAN, worker, position)
         try:

@@ -147,7 +147,9 @@ class RangeJournal:
         if exit_.started_unix_s is None:
             error = start_error_for(name, exit_)
             return Result(error=error.reason, unfit=is_node_fault(error), not_started=True)
-        task_result = result(self._workers.explain(common, exit_), self.work.spec)
+        if exit_.exit_code:  # The explanation depends on the program, which can differ between rows.
+            exit_ = self._workers.explain(task_spec(common, self.work, self.indices[entry.place]), exit_)
+        task_result = result(exit_, self.work.spec)
         if entry.place not in self._stored_whole:
             task_result = self._output.with_loss(task_result, self.work.spec)
         if task_result.success or entry.step is JournalStep.ENDED:
@@ -162,7 +164,8 @@ class RangeJournal:
         directory = ContainerDirectory(self._workers.containers / self.name(entry.place))
         allocation = self.work.allocation(self.indices[entry.place])
         network = self._network.spec_of(allocation) if self._network is not None else None
-        spec = full_spec(task_spec(common, allocation, network), allocation, self._host, entry.details)
+        spec = task_spec(common, self.work, allocation.id.index, network)
+        spec = full_spec(spec, allocation, self._host, entry.details)
         spec = replace(spec, limits=self.worker_limits.get(entry.worker, spec.limits))
         self.long_running[entry.place] = spec
         try:

@@ -231,11 +231,10 @@ class RangeRunner:
             rate = self._start_rates.get(journal.work.id.job, run.slots / RANGE_S)
             expected = max(run.slots, round(2 * rate * journal.work.duration_s))
             run.environment, tasks = await run.containers.prepare(common, journal.indices[: min(run.keep, expected)])
-            run.keep = min(run.keep, len(tasks))
             journal.returns_failed_starts = True
         else:
-            tasks = [task_fields(journal.work.allocation(index), self._services.host) for index in journal.indices]
-        journal.directory.fill(common, run.environment.files(common), tasks)
+            tasks = [task_fields(common, journal.work, index, self._services.host) for index in journal.indices]
+        run.keep = min(run.keep, journal.directory.fill(common, run.environment.files(common), tasks))
 
     def _remember_rate(self, job: int, run: _Run) -> None:
         self._start_rates.pop(job, None)

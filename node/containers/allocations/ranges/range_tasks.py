@@ -13,9 +13,12 @@ import msgspec
 from node.containers.allocations.container_spec import hostname_of, labels_of
 from node.containers.allocations.resources.host_grants import HostGrants
 from node.containers.allocations.slurm_variables import restart_count, slurm_job_id
+from node.containers.runtime.errors import SpecError
+from node.containers.runtime.range_directory import argument_fields
 from node.containers.runtime.spec import ContainerSpec
 from node.network.interface import NetworkSpec
 from scheduler.migrations.specs import upgrade
+from scheduler.model.row_limits import variable_name
 from scheduler.model.task import Allocation
 from scheduler.model.task_range import TaskRange
 
@@ -29,7 +32,7 @@ def common_spec(first: ContainerSpec, work: TaskRange, allocation: Allocation) -
 
     A label stores the range for the next agent.
     """
-    task_variables = _task_variables(allocation)
+    task_variables = _task_variables(work, allocation)
     default_hostname = (HOSTNAME, first.hostname) if _has_own_hostname(first) else None
     if HOSTNAME in dict(allocation.spec.env):
         default_hostname = None
@@ -45,26 +48,30 @@ def range_of(common: ContainerSpec) -> TaskRange:
     return upgrade(msgspec.msgpack.decode(b64decode(label), type=TaskRange))
 
 
-def task_fields(allocation: Allocation, host: HostGrants) -> Iterator[str]:
+def task_fields(common: ContainerSpec, work: TaskRange, index: int, host: HostGrants) -> Iterator[str]:
     """Yield the per-task fields that a worker needs (see node/containers/runtime/range_directory.py)."""
+    allocation = work.allocation(index)
     yield f"n{allocation.id}"
-    for name, value in _task_variables(allocation).items():
+    for name, value in _task_variables(work, allocation).items():
         yield f"V{name}={value}"
+    yield from argument_fields(common.argv, _task_argv(common, allocation))
     session = host.session(allocation)
     if session is not None:
         yield from (f"i{session.stdin}", f"o{session.stdout}", f"e{session.stderr}", f"l{session.label}")
 
 
-def task_spec(common: ContainerSpec, allocation: Allocation, network: NetworkSpec | None = None) -> ContainerSpec:
-    """Return the common spec with a task's own name, hostname, variables and network."""
-    variables = _task_variables(allocation)
+def task_spec(common: ContainerSpec, work: TaskRange, index: int, network: NetworkSpec | None = None) -> ContainerSpec:
+    """Return the common spec with a task's own name, hostname, arguments, variables and network."""
+    allocation = work.allocation(index)
+    variables = _task_variables(work, allocation)
     hostname = common.hostname
     if _has_own_hostname(common):
         hostname = hostname_of(allocation)
         if HOSTNAME not in dict(common.env):
             variables |= {HOSTNAME: hostname}
     env = (*common.env, *variables.items())
-    return replace(common, name=str(allocation.id), hostname=hostname, env=env, network=network)
+    argv = _task_argv(common, allocation)
+    return replace(common, name=str(allocation.id), hostname=hostname, argv=argv, env=env, network=network)
 
 
 def full_spec(spec: ContainerSpec, allocation: Allocation, host: HostGrants, within: str) -> ContainerSpec:
@@ -79,7 +86,24 @@ def _has_own_hostname(spec: ContainerSpec) -> bool:
     return spec.hostname is not None and not spec.reuse
 
 
-def _task_variables(allocation: Allocation) -> dict[str, str]:
+def _task_argv(common: ContainerSpec, allocation: Allocation) -> tuple[str, ...]:
+    """Return a task's command. The job's words are its end, after the path of a script or an image's entrypoint."""
+    spec = allocation.spec
+    words = spec.script.arguments if spec.script is not None and spec.script.has_text else spec.words
+    argv = (*common.argv[: len(common.argv) - len(words)], *words)
+    if not argv[0]:  # A worker would report this differently than an individual start.
+        raise SpecError(f"The command of task {allocation.id.index} is empty.")
+    return argv
+
+
+def _task_variables(work: TaskRange, allocation: Allocation) -> dict[str, str]:
+    variables = _index_variables(allocation)
+    if work.rows is not None:
+        variables.update(zip(map(variable_name, work.rows.columns), work.rows.values[allocation.id.index], strict=True))
+    return variables
+
+
+def _index_variables(allocation: Allocation) -> dict[str, str]:
     spec = allocation.spec
     index = str(allocation.id.index)
     if spec.script is None or spec.array is None:

@@ -22,7 +22,7 @@ from node.network.container_network import ContainerNetwork
 from node.network.pools import QUARANTINE_MIN_S
 from scheduler.model.option_row import TEMPLATE
 from scheduler.model.spec.networking import HOST_NETWORK
-from scheduler.model.task import Allocation, AllocationId
+from scheduler.model.task import AllocationId
 from scheduler.model.task_range import FIRST_ATTEMPT, RangeProgress, TaskRange
 from scheduler.model.used_options import option_preventing
 
@@ -62,20 +62,19 @@ class TaskContainers:
         if self._network is not None:
             address_count = await self._wait_for_addresses(self._network)
             indices = indices[:address_count]
-        allocations = [self._work.allocation(index) for index in indices]
         self._prepared.update(indices)
-        specs = await self._task_specs(common, allocations)
+        specs = await self._task_specs(common, indices)
         self._template_name = f"{common.name}.{secrets.token_hex(8)}"  # cannot occur in a job's command or environment
         template = await workers.make_template(replace(common, name=self._template_name, network=specs[0].network))
         return template, [template.task_fields(spec) for spec in specs]
 
-    async def _task_specs(self, common: ContainerSpec, allocations: list[Allocation]) -> list[ContainerSpec]:
+    async def _task_specs(self, common: ContainerSpec, indices: Sequence[int]) -> list[ContainerSpec]:
+        work = self._work
         if self._network is None:
-            return [task_spec(common, allocation) for allocation in allocations]
-        networks = self._network.attach_all(allocations, await self._services.ranges.base(self._work.owner))
-        return [
-            task_spec(common, allocation, network) for allocation, network in zip(allocations, networks, strict=True)
-        ]
+            return [task_spec(common, work, index) for index in indices]
+        allocations = [work.allocation(index) for index in indices]
+        networks = self._network.attach_all(allocations, await self._services.ranges.base(work.owner))
+        return [task_spec(common, work, index, network) for index, network in zip(indices, networks, strict=True)]
 
     async def _wait_for_addresses(self, network: ContainerNetwork) -> int:
         """Return the number of tasks that may get addresses. Half of the free addresses remain for other jobs."""

@@ -61,7 +61,7 @@ def without_task_keys(whole: str) -> str:
 
 def task_text(spec: ContainerSpec, cgroup: str, variables: Iterable[tuple[str, str]]) -> str:
     """Return the keys that differ between the tasks of a range. `variables` are the task's own variables."""
-    lines = (_hostname(spec), *network.lines(spec.network, cgroup), *map(_variable, variables))
+    lines = (_hostname(spec), *network.lines(spec.network, cgroup), *_variable_lines(variables))
     return "".join(map(_format_line, lines))
 
 
@@ -170,9 +170,12 @@ def _reuse_lines(spec: ContainerSpec) -> Iterator[Line]:
 
 def _environment(spec: ContainerSpec) -> Iterator[Line]:
     variables = dict(spec.env) if spec.session is None else {}
-    for key, value in {"PATH": DEFAULT_PATH, **variables}.items():
-        if "\n" not in key + value:
-            yield _variable((key, value))
+    return _variable_lines({"PATH": DEFAULT_PATH, **variables}.items())
+
+
+def _variable_lines(variables: Iterable[tuple[str, str]]) -> Iterator[Line]:
+    """Return the keys of the variables without a line break. `arguments` passes the others."""
+    return (_variable((key, value)) for key, value in variables if "\n" not in key + value)
 
 
 def _variable(variable: tuple[str, str]) -> Line:

@@ -30,6 +30,8 @@ from node.containers.runtime.directory_pool import LAYER
 from node.containers.runtime.errors import StartError
 from node.containers.runtime.lxc import config, mounts, network
 from node.containers.runtime.lxc.limits import group_limits
+from node.containers.runtime.lxc.supplementary_groups import with_groups_launcher
+from node.containers.runtime.range_directory import argument_fields
 from node.containers.runtime.spec import ContainerSpec
 from node.containers.runtime.workers import Directives, Template
 from node.host.cgroups import Cgroups
@@ -85,6 +87,7 @@ class LxcTemplate(Template):
         self.name = spec.name
         self._cgroup_root = cgroups.root
         self._common_variables = frozenset(name for name, _ in spec.env)
+        self._arguments = config.arguments(with_groups_launcher(spec))
         self._own_files: list[str] = []
         entries = list(self._entries(prepared.directory, LAYER, network.etc_files(spec)))
         layer = os.fsencode("".join(entries))
@@ -146,5 +149,6 @@ class LxcTemplate(Template):
         variables = [(name, value) for name, value in spec.env if name not in self._common_variables]
         yield f"n{spec.name}"
         yield f"C{config.task_text(spec, f'{self._cgroup_root}/{spec.name}', variables)}"
+        yield from argument_fields(self._arguments, config.arguments(with_groups_launcher(spec)))
         etc = network.etc_files(spec)
         yield from (f"F{etc[name]}" for name in self._own_files)

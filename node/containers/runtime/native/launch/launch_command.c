@@ -132,8 +132,12 @@ static void read_file(const char *path) {
             case 'W':
                 self.command[words++] = at + 1;
                 break;
+            case 'w': /* A task of a range replaces the last words with its own. */
+                words -= atoi(at + 1);
+                break;
         }
     }
+    self.command[words] = NULL;
 }
 
 static void enter_directory(void) {

@@ -3,6 +3,7 @@
 #include <fcntl.h>
 #include <signal.h>
 #include <stdio.h>
+#include <stdlib.h>
 #include <string.h>
 #include <sys/sendfile.h>
 #include <sys/socket.h>
@@ -41,14 +42,40 @@ void read_command(void) {
     request.has_session = request.session >= 0;
 }
 
-void add_variable(const char *text) {
-    int size = strlen(text) + 1;
-    if (request.head.size + size > GUEST_BYTES) {
+static char *skip_texts(char *at, int count) {
+    while (count-- > 0) {
+        at += strlen(at) + 1;
+    }
+    return at;
+}
+
+void complete_command(const char *fields, int size) {
+    int replaced = 0, own_bytes = 0;
+    if (self.error[0] || request.head.size + size > GUEST_BYTES) {
+        fail("the task's command is too long");
         return;
     }
-    memcpy(request.texts + request.head.size, text, size);
-    request.head.size += size;
-    request.head.variables++;
+    for (const char *at = fields; *at; at += strlen(at) + 1) {
+        if (*at == 'w') {
+            replaced = atoi(at + 1);
+        } else if (*at == 'W') {
+            own_bytes += strlen(at);
+        }
+    }
+    request.head.words -= replaced;
+    char *word = skip_texts(request.texts, request.head.words), *variables = skip_texts(word, replaced);
+    int variable_bytes = request.texts + request.head.size - variables;
+    char *end = (char *)memmove(word + own_bytes, variables, variable_bytes) + variable_bytes;
+    for (const char *at = fields; *at; at += strlen(at) + 1) {
+        if (*at == 'W') {
+            word = stpcpy(word, at + 1) + 1;
+            request.head.words++;
+        } else if (*at == 'V') {
+            end = stpcpy(end, at + 1) + 1;
+            request.head.variables++;
+        }
+    }
+    request.head.size = end - request.texts;
 }
 
 char **request_argv(void) {

@@ -18,7 +18,8 @@ extern struct request request;
 
 void read_command(void);
 
-void add_variable(const char *text);
+/* Apply the arguments and variables in a task's record of `size` bytes to the requested command. */
+void complete_command(const char *fields, int size);
 
 /* Return the requested command's argv, and replace this process's environment with the command's. */
 char **request_argv(void);

@@ -131,11 +131,6 @@ static int read_task(void) {
                 if (range_template.own_file_count < TASK_FILES_MAX) {
                     range_template.own_files[range_template.own_file_count++] = at + 1;
                 }
-                break;
-            case 'V':
-                if (!request.has_session) {
-                    add_variable(at + 1);
-                }
         }
     }
     return append_journal("began", "");
@@ -143,12 +138,18 @@ static int read_task(void) {
 
 static void run_tasks(void) {
     static struct task_state initial;
-    struct head head = request.head;
+    static struct request common;
+    size_t common_bytes = sizeof request.head + request.head.size;
     long long failures = 0;
     initial = self;
+    memcpy(&common, &request, common_bytes);
     while (range.active && read_task()) {
         if (config.placeholder[0] && !self.error[0]) {
             create_container(range.name);
+        }
+        /* For a host user, the launcher reads these fields. */
+        if (!request.has_session) {
+            complete_command(range.task, config.task_bytes);
         }
         if (config.guest) {
             reset_counters();
@@ -189,7 +190,7 @@ static void run_tasks(void) {
             break;
         }
         self = initial;
-        request.head = head;
+        memcpy(&request, &common, common_bytes);
         range.has_directory = 0;
     }
     if (range.active) {

@@ -9,7 +9,7 @@
 #ifndef FOFOCA_SUPERVISE_RANGE_H
 #define FOFOCA_SUPERVISE_RANGE_H
 
-enum { TASK_BYTES = 1 << 14, EXIT_BYTES = 1024 };
+enum { TASK_BYTES = 1 << 17, EXIT_BYTES = 1024 };
 
 struct range_worker {
     int active, worker, top, lock, tasks, journal, has_directory; /* active: this process is a range worker */
