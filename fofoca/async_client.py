@@ -263,6 +263,10 @@ class AsyncJob:
         _, tasks = await self._run(self._operations.tasks(self.id))
         return tasks
 
+    async def results(self) -> list[dict[str, Any]]:
+        """See `Job.results`."""
+        return await self._run(self._operations.results(self.id))
+
     async def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """See `Job.wait`."""
         return await self._run(self._operations.wait(self.id, timeout, check))

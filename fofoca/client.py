@@ -299,6 +299,10 @@ class Job:
         _, tasks = self._run(self._operations.tasks(self.id))
         return tasks
 
+    def results(self) -> list[dict[str, Any]]:
+        """Return the rows of `fofoca job results`, which `pandas.DataFrame` accepts. An unknown value is None."""
+        return self._run(self._operations.results(self.id))
+
     def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """Wait until the job has finished, and return its status.
 

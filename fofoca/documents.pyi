@@ -1414,6 +1414,21 @@ class ResultDocument(TypedDict):
     not_started: NotRequired[bool]
     system_ns: int | None
 
+class ResultRowDocument(TypedDict):
+    step: NotRequired[str | None]
+    index: int
+    parameters: NotRequired[dict[str, str] | None]
+    state: str
+    run_s: NotRequired[float | None]
+    memory_peak_bytes: NotRequired[int | None]
+    result: NotRequired[str | None]
+    result_error: NotRequired[str | None]
+
+class ResultsDocument(TypedDict):
+    total: int
+    newest_run: int
+    rows: list[ResultRowDocument]
+
 class RevokedTokenDocument(TypedDict):
     id: str
     name: str

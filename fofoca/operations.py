@@ -29,6 +29,7 @@ from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body
 from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.ranks import member_index
+from fofoca.result_table import ResultPages, Row
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.risks import MISSING_RESULTS, Danger, require_complete
 from fofoca.routes import API
@@ -202,6 +203,13 @@ class Operations:
             tasks += map(Task.from_json, raw["tasks"])
             if len(raw["tasks"]) < TASKS_PER_PAGE:
                 return JobStatus.from_json(raw, raw["counts"]), tasks
+
+    def results(self, job_id: int, *, this_run: bool = False) -> Operation[list[Row]]:
+        pages = ResultPages()
+        while not pages.is_complete:
+            response = yield from self._get(API.get_job_results(job_id, first=pages.first, this_run=int(this_run)))
+            pages.add(response.json())
+        return pages.table()
 
     def jobs(self, **query: QueryValue) -> Operation[list[JobStatus]]:
         jobs: list[JobStatus] = []

@@ -221,6 +221,9 @@ class _Routes(BaseApi):
     def rerun_job(self, id, body, /, **query):
         return self.post(f"/v1/jobs/{id}/rerun", body, **query)
 
+    def get_job_results(self, id, /, **query):
+        return self.get(f"/v1/jobs/{id}/results", **query)
+
     def get_job_script(self, id, /, **query):
         return self.get(f"/v1/jobs/{id}/script", **query)
 

@@ -73,7 +73,7 @@ VERBS: dict[str, dict[str, str]] = {
         "hold": "control:hold", "release": "control:release", "pause": "control:freeze", "unpause": "control:thaw",
         "requeue": "control:requeue", "rerun": "files:rerun", "download": "files:download", "exec": "exec:exec",
         "cp": "cp:cp", "queue": "queue:queue", "history": "history:history", "advise": "advise:advise",
-        "workflows": "job_lists:workflows", "port-forward": "port_forward:port_forward",
+        "workflows": "job_lists:workflows", "results": "results:results", "port-forward": "port_forward:port_forward",
     },
     "schedule": {"create": "schedule_creation:create"},
     "service": {

@@ -37,6 +37,7 @@ from node.api.jobs import (
     held_tasks,
     job_actions,
     job_list,
+    job_results,
     job_routes,
     queue,
     search,

@@ -76,6 +76,16 @@ def test_range_task_has_same_environment_and_its_own_output_and_exit_code(arrays
     assert "error 7" in arrays.fofoca.ok("explain", ranged).out
 
 
+def test_each_range_task_has_its_own_result(arrays: Arrays) -> None:
+    line = """[ $I != 3 ] || sleep 1; case $((I % 3)) in
+        0) echo "{\\"i\\": $I}" >$FOFOCA_RESULT; echo '{"i": -1}';; 1) echo "{\\"i\\": $I}"; echo late >&2;; esac"""
+    job = arrays.submit(60, line=line)
+    arrays.wait_for_tasks(job)
+    rows = arrays.fofoca.ok("job", "results", job, "--json").json
+    assert [row["i"] for row in rows] == [None if index % 3 == 2 else index for index in range(60)]
+    assert not list(arrays.data.glob("n*/containers/.*result*"))
+
+
 def test_long_running_range_task_becomes_regular_task_and_blocks_no_others(arrays: Arrays) -> None:
     job = arrays.submit(60, line="[ $I != 1 ] || { trap 'echo told; exit 4' TERM; echo here; sleep 600 & wait; }")
     eventually("all others are done", lambda: arrays.fofoca.job(job)["counts"].get("succeeded") == 59)

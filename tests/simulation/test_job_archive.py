@@ -53,7 +53,7 @@ async def exported(cluster, node, home):
 @simulated
 async def test_archived_jobs_get_the_same_responses(cluster):
     await cluster.start([HOST] * 2)
-    plain = await submit(cluster, "n1", "write hello")
+    plain = await submit(cluster, "n1", "write {}")
     retried = await submit(cluster, "n1", "exit 3", retries=1)
     array = await submit(cluster, "n1", "sleep 1", array="0-8")
     cancelled = await submit(cluster, "n1", "sleep 1", array="0-3", queueing={"hold": True})
@@ -63,6 +63,7 @@ async def test_archived_jobs_get_the_same_responses(cluster):
     requests = [("GET", path) for path in ("jobs?tasks=all", f"jobs?ids={element}", "usage?by=job", "nodes/n1/history")]
     for job in (plain, retried, array, element, cancelled):
         requests += [("GET", f"jobs/{job}{suffix}") for suffix in ("", "?wait_s=5", "/explain", "/logs", "/steps")]
+        requests.append(("GET", f"jobs/{job}/results"))
         requests += [("DELETE", f"jobs/{job}"), ("POST", f"jobs/{job}/requeue")]
 
     async def responses():

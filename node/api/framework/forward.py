@@ -66,7 +66,7 @@ JOB_ID_MAX = 2**63 - 1
 
 RECORD_ROUTES = (
     "/v1/jobs",
-    *(f"/v1/jobs/{{id}}{suffix}" for suffix in ("", "/explain", "/script", "/logs", "/usage")),
+    *(f"/v1/jobs/{{id}}{suffix}" for suffix in ("", "/explain", "/script", "/logs", "/usage", "/results")),
     "/v1/nodes/{name}/history",
 )
 """The routes that other nodes can serve from the replicated record of an unreachable home node."""

@@ -145,4 +145,4 @@ def _describe(ending: Exit) -> str:
         "started_unix_ms": ending.started_unix_s * 1000,
         "ended_unix_ms": ending.ended_unix_s * 1000,
     }
-    return "\t".join(f"{name} {int(value)}" for name, value in fields.items())
+    return "\t".join((*(f"{name} {int(value)}" for name, value in fields.items()), f"result {ending.result}"))

@@ -228,7 +228,8 @@ class FakeRuntime:
             container.plan(now_s + float(rest[0]), Exit(exit_code=127))
         elif word == "write":
             container.output = " ".join(rest).encode() + b"\n"
-            container.plan(now_s, Exit(exit_code=0))
+            is_result = container.output.startswith(b"{")
+            container.plan(now_s, Exit(exit_code=0, result=f"line {container.output.hex()}" if is_result else ""))
         elif word in ("stubborn", "traps"):
             container.output = b"deaf\n"
         elif word == "oom":
