@@ -55,7 +55,6 @@ def test_task_cannot_gain_root(lab: CommandLine, monkeypatch) -> None:
 
 
 def test_array_script_schedule_and_service_write_to_the_directory(lab: CommandLine) -> None:
-    """The directory is below /tmp, which a reused container would empty between tasks."""
     Path("job.sh").write_text("#!/bin/sh\necho $SLURM_ARRAY_TASK_ID\n")
     job = int(lab.ok("submit", "--wait", "--array", "1-5", "job.sh").out)
     assert [Path(f"slurm-{job}_{index}.out").read_text() for index in range(1, 6)] == [f"{n}\n" for n in range(1, 6)]
@@ -64,6 +63,26 @@ def test_array_script_schedule_and_service_write_to_the_directory(lab: CommandLi
     eventually("both have written their files", lambda: Path("scheduled").exists() and Path("served").exists())
     lab.ok("schedule", "rm", "cron")
     lab.ok("service", "rm", "web")
+
+
+def test_rows_share_containers_but_no_state(lab: CommandLine) -> None:
+    """The directory is below /tmp, of which the rest is emptied between tasks."""
+    values = ["long", "a b; $(id)", "fail", *(f"row {number}" for number in range(57))]
+    Path("rows").write_text("\n".join(values))
+    line = """printf '[%s]' "$@" "$FOFOCA_ROW_line" $FOFOCA_TASK_INDEX; echo; ls /tmp/left /dev/shm/left 2>/dev/null
+        grep -l '^tail' /proc/[0-9]*/comm; readlink /proc/self/ns/pid >namespace.$FOFOCA_TASK_INDEX
+        stat -c %z /run/job >>namespace.$FOFOCA_TASK_INDEX; touch /tmp/left /dev/shm/left; tail -f /dev/null &
+        case $1 in long) until [ -e go ]; do sleep 0.1; done;; fail) exit 3;; esac"""
+    job = lab.submit("--each-line", "rows", "--", "sh", "-c", line, "sh", "{}", "end")
+    eventually("the long task runs", lambda: lab.task(job, 1)["state"] == "running")
+    assert lab.ok("exec", f"{job}.1", "--", "sh", "-c", "echo $FOFOCA_ROW_line; touch go").out == "long\n"
+    lab("wait", job)
+    assert [task["exit_code"] for task in lab.job(job)["tasks"]] == [3 * (value == "fail") for value in values]
+    for index in (1, 2, 3, 30, 60):
+        value = values[index - 1]
+        assert lab.ok("logs", f"{job}.{index}").out == f"[{value}][end][{value}][{index}]\n"
+    containers = [path.read_text() for path in Path().glob("namespace.*")]
+    assert len(set(containers)) < len(containers) == len(values)
 
 
 def shell(lab: CommandLine, line: str) -> subprocess.CompletedProcess[str]:

@@ -63,6 +63,7 @@ def test_commands_inside_job_run_as_its_user(ana: User) -> None:
     eventually("it asks its node's agent", lambda: (ana.home / "seen").exists() and (ana.home / "seen").read_text())
     assert {row["owner"] for row in eventually("all", lambda: ana("jobs", "--json").json)} == {ana.name}
     assert ana("exec", job, "--", "sh", "-c", "id -u; id -G; pwd").out.split() == [str(ana.uid)] * 2 + [str(ana.home)]
+    assert "seccomp" not in (ana.home / "x").read_text() + ana("logs", job, "--stderr").out
     ana.write("sent", "text")
     assert ana("cp", "sent", f"{job}:{ana.home}/arrived").code == 0
     assert (ana.home / "arrived").owner() == ana.name

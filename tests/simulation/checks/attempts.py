@@ -6,6 +6,8 @@ from collections.abc import Iterable, Iterator
 from itertools import combinations, pairwise
 
 from scheduler.model.job import JobKind, OnLost
+from scheduler.model.layout import RANK_STRIDE
+from scheduler.model.row_limits import variable_name
 from sim.checks.guarantees import Attempt, attempt_errors
 from tests.simulation.checks.model import REACTION_S, START_S, Job, Model, Snapshot, end_of, has_succeeded
 from tests.simulation.checks.queueing import QUEUES, resolved_in_time
@@ -65,6 +67,19 @@ def overlapping_writers(runs: Iterable[Run], key=lambda run: (run.job, run.index
         for old, new in combinations(group, 2):
             if old.writing_periods and old.writing_periods[-1][1] > new.started_unix_s:
                 yield f"{old} could write during {old.writing_periods}, beside {new}"
+
+
+@check
+def tasks_get_their_own_rows(evidence: Evidence):
+    for job, submission in evidence.submissions.items():
+        body = submission.request.body
+        if not (isinstance(body, dict) and "rows" in body and "array" in body):
+            continue
+        (column,) = body["rows"]["columns"]
+        for run in evidence.runs_of[job]:
+            (value,) = body["rows"]["values"][run.index % RANK_STRIDE - 1]
+            received = run.spec.argv[-1], dict(run.spec.env).get(variable_name(column))
+            yield verdict(received == (value, value), run.started_unix_s, f"{run.name} got {received}, not {value}")
 
 
 @check

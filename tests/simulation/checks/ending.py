@@ -15,7 +15,7 @@ PATIENCE_S = 400.0
 WORKLOADS = {"schedules": "name", "services": "name", "sites": "key"}
 _HARMLESS_FIELDS = {
     "image", "argv", "name", "cpu_milli", "array", "on_lost", "attempts_max", "retries", "time_limit_s", "priority",
-    "env", "stop_grace_s", "pids_max", "memory_bytes", "limit", "gang",
+    "env", "stop_grace_s", "pids_max", "memory_bytes", "limit", "gang", "rows",
 }  # fmt: skip
 
 

@@ -38,6 +38,13 @@ def is_valid(body: Body, kind: type[JobBody]) -> bool:
     return True
 
 
+def _as_sweep(body: Body) -> Body:
+    """Take the command's last word from a table. The rows spell the same number with more and more leading zeros."""
+    *words, number = body["argv"]
+    rows = {"columns": ["number"], "values": [["0" * index + number] for index in range(1, 61)]}
+    return body | {"argv": [*words, "{number}"], "array": "1-60", "rows": rows}
+
+
 class Bodies:
     """A source of definitions that use the given fields of the option table."""
 
@@ -55,7 +62,7 @@ class Bodies:
             body["argv"] = self._values.choose(vocabulary.SHORT_COMMANDS).split()
         if "retries" in body and "argv" in body and self._values.chance(0.5):
             body["argv"] = ["sleep", "1", "3"]
-        return body
+        return _as_sweep(body) if body.get("array") == "0-59" and body["name"] == "beta" and "argv" in body else body
 
     def service(self) -> Body:
         body = self._with_options(ServiceBody, vocabulary.SERVICE_COMMANDS, (100, 100, 500))

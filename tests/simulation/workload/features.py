@@ -70,7 +70,7 @@ EXCLUDED_ROUTES = {
     "POST /v1/keys": "is part of the fault `key rotation`",
 }
 EXCLUDED_OPTIONS = ("notify", "rows", "sizing")
-"""Notifications need sendmail or a web server. The columns, values and array of a table must match each other.
+"""Notifications need sendmail or a web server. A sizing is valid only with a batch script.
 
-A sizing is valid only with a batch script.
+The columns, values and array of a table must match each other, so `Bodies` builds sweeps itself.
 """

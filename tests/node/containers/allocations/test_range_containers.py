@@ -36,7 +36,7 @@ from scheduler.model.spec.files import Files, Scratch, Volume
 from scheduler.model.spec.limits import Limits, Rlimit
 from scheduler.model.spec.networking import Networking, Publish
 from scheduler.model.task import Allocation, AllocationId, Result
-from scheduler.model.task_range import RangeId, RangeProgress, TaskRange
+from scheduler.model.task_range import RangeId, RangeProgress, RangeRows, TaskRange
 from scheduler.model.write_lease import HeldLease
 from tests.conftest import shared_directory
 from tests.node.conftest import SPEC, Disk, FakeNftables
@@ -74,8 +74,9 @@ class Node(Disk):
         }
         return msgspec.structs.replace(SPEC, **(fields | changes))
 
-    def start_range(self, job: JobSpec, indices: list[int], slots: int = 1) -> TaskRange:
-        work = TaskRange(RangeId(JOB, 1, next(self.numbers)), "n1", "ann", job, tuple(index_ranges(indices)), slots)
+    def start_range(self, job: JobSpec, indices: list[int], slots: int = 1, rows: RangeRows | None = None) -> TaskRange:
+        id_ = RangeId(JOB, 1, next(self.numbers))
+        work = TaskRange(id_, "n1", "ann", job, tuple(index_ranges(indices)), slots, rows=rows)
         self.runner.ranges.start(work)
         return work
 
@@ -220,6 +221,27 @@ async def test_node_wide_oom_kill_of_a_child_evicts_only_its_task(node: Node, re
     results = await node.run_array(job, 2)
     results += [await node.run_single(job, index) for index in range(2)]
     assert [(result.evicted, result.success) for result in results] == [(True, False), (False, True)] * 2
+
+
+@pytest.mark.parametrize("reuse", [False, True])
+async def test_task_gets_its_own_row_as_text(node: Node, reuse: bool) -> None:
+    values = ["first", "x" * 30_000, "", ' "a b"; $(id) ', "two\nlines", "{value}", "last"]
+    rows = {index: ("sh", value) for index, value in enumerate(values)} | {len(values): ("nothing", "")}
+    line = 'printf "[%s]" "$@" "$FOFOCA_ROW_value"'
+    job = node.job("", argv=("{program}", "-c", line, "sh", "{value}", "end"), reuse=reuse)
+    results: dict[int, Result] = {}
+    while left := sorted(rows.keys() - results.keys()):
+        progress = await node.finish_range(node.start_range(job, left, rows=RangeRows(("program", "value"), rows)))
+        assert progress.ended, progress
+        results.update(progress.ended)
+    assert [await node.output(index) for index in range(len(values))] == [f"[{text}][end][{text}]" for text in values]
+    assert results[len(values)].error == "command nothing was not found in the image"
+
+
+async def test_row_without_a_command_is_returned(node: Node) -> None:
+    rows = RangeRows(("program",), {0: ("true",), 1: ("",)})
+    progress = await node.finish_range(node.start_range(node.job("", argv=("{}",), reuse=True), [0, 1], rows=rows))
+    assert (progress.untouched, progress.cause) == ((0, 1), "The command of task 1 is empty.")
 
 
 async def test_slot_starts_no_task_after_too_many_failures(node: Node) -> None:
