@@ -8,6 +8,7 @@ from operator import attrgetter
 from scheduler.home.aliases import component_ids, find_aliases
 from scheduler.home.archived import JobsRecalled, Spans
 from scheduler.home.jobs import Job
+from scheduler.model.job import JobRecord
 from scheduler.model.job_id import element_position, home_number
 
 list_position = attrgetter("record.submitted_unix_s", "record.id")
@@ -116,6 +117,11 @@ class JobTable(dict[int, Job]):
         if self._recalled is None:
             return reruns
         return sorted([*self._recalled.reruns_of(job), *reruns], key=lambda rerun: rerun.id)
+
+    def newest_rerun(self, record: JobRecord) -> int:
+        """Return the ID of the newest job in the table that repeats a job, or 0."""
+        ids = self._reruns.get(record.rerun_of or record.id)
+        return ids[-1] if ids and ids[-1] > record.id else 0
 
     def earlier_runs(self, rerun: Job) -> list[int]:
         """Return the IDs of the jobs that a rerun repeats. The first one may have left the history."""

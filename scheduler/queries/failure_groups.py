@@ -33,20 +33,19 @@ class FailureGroup:
 class FailureGroups:
     """Collects a job's failures one task at a time, so that the caller can pause in a large array."""
 
-    def __init__(self, job: Job) -> None:
-        self._job = job
+    def __init__(self) -> None:
         self._by_cause: dict[tuple[str, int | None, str], dict[str, FailureGroup]] = {}
         self._group_count = 0
         self.indices: list[int] = []
         """The failed tasks as the job lists them."""
 
-    def add(self, index: int) -> None:
+    def add(self, job: Job, index: int) -> None:
         """Add a task if it has failed. Only rank 0 stands for an element in an array of gangs."""
-        member = _failed_member(self._job, index)
+        member = _failed_member(job, index)
         if member is None:
             return
         self.indices.append(index)
-        record = self._job.task(member)
+        record = job.task(member)
         kind, exit_code, cause, line = _classify(record)
         by_line = self._by_cause.setdefault((kind, exit_code, _NUMBER.sub("0", cause)), {})
         # Messages often contain the task's index, a time or a process ID.

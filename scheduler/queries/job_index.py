@@ -12,9 +12,10 @@ from scheduler.home.jobs import Job
 from scheduler.home.task_records import PackedRecords, attempt_nodes
 from scheduler.model.allocated import count_gpus
 from scheduler.model.job import State
+from scheduler.model.ranges import positions_in
 from scheduler.model.resources import NOTHING, Resources
 from scheduler.model.spec.queueing import ALL_NODES
-from scheduler.queries.job_search import ONE_JOB, JobCounts, JobFacets, JobSearch
+from scheduler.queries.job_search import ONE_JOB, REMOVED, JobCounts, JobFacets, JobSearch
 from scheduler.queries.job_views import task_counts, waits_for
 from scheduler.queries.listed_reasons import DIAGNOSED_SHAPES_MAX, NO_NODE_REASONS, ListedReasons, Shape
 
@@ -111,6 +112,13 @@ class JobIndex:
         return replace(entry.facets, counts=counts, waits_for="reservation" if found.reservations else "resources")
 
 
+def _step_state(job: Job) -> str:
+    whole = job.record.whole
+    if whole is msgspec.UNSET or positions_in(job.indices, whole):
+        return ""
+    return State.SUCCEEDED.value if whole else REMOVED  # The rerun would have repeated any unsuccessful task.
+
+
 def job_facets(job: Job, presumed_running: Collection[int] = ()) -> JobFacets:
     """Return the facets of a live or archived job, without the reasons that depend on the nodes."""
     record = job.record
@@ -132,6 +140,7 @@ def job_facets(job: Job, presumed_running: Collection[int] = ()) -> JobFacets:
         ended_unix_s=job.last_active_unix_s if state.final else 0.0,
         text="",
         counts=counts,
+        step_state=_step_state(job),
     )
     return with_text(facets, spec.script.title if spec.script else "", spec.image, spec.words)
 

@@ -153,6 +153,7 @@ class JobRows:
             status.quota,
             status.quota_dimension,
             status.is_behind_others,
+            self._parts.home.jobs.newest_rerun(job.record),
         )
         if not job.tasks:
             return inputs
@@ -214,6 +215,8 @@ class JobRows:
         summary = job_summary(job, self._parts.node, tasks)
         summary = with_running(summary, self._parts.home.batch_grace.presumed_running(job))
         summary = self._with_settings(summary, job)
+        if rerun := self._parts.home.jobs.newest_rerun(job.record):
+            summary = replace(summary, rerun=rerun)
         if summary.waits_for not in ("resources", "priority"):
             return summary, None, NO_NODE_REASONS
         try:

@@ -21,6 +21,8 @@ WAITING = "waiting"
 UNSCHEDULABLE = "unschedulable"
 STATES = (*(state.value for state in State), WAITING, UNSCHEDULABLE)
 UNFINISHED = frozenset({State.PENDING.value, State.RUNNING.value})
+REMOVED = "removed"
+"""The state of a step that a rerun has removed from its workflow."""
 GROUPS = {
     "state": "state",
     "owner": "owner",
@@ -79,6 +81,8 @@ class JobFacets(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ended_unix_s: float
     text: str
     counts: JobCounts
+    step_state: str = ""
+    """The state that a rerun which only removes tasks gives its step: `REMOVED`, or else succeeded."""
 
     @property
     def finished(self) -> bool:
@@ -213,7 +217,10 @@ class SearchResult(msgspec.Struct):
                 for key in keys:
                     self._add_to_group(group, key, counts * number)
         if search.lists_steps:
-            self.steps += map(WorkflowStep._make, map(attrgetter(*WorkflowStep._fields), jobs))
+            self.steps += (
+                WorkflowStep(job.id, job.owner, job.workflow, job.name, job.step_state or job.state, job.submitted_unix_s)
+                for job in jobs
+            )
         if not search.hits_max:
             return
         if search.sort is Sort.QUEUE:

@@ -82,6 +82,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         why_limit=reason.limit,
         eligible_unix_s=_eligible_unix_s(job),
         nodes=_nodes(job),
+        rerun_of=record.rerun_of or 0,
         operator_holds=_format_indices(job, record.operator_holds) if record.operator_holds else "",
     )
 

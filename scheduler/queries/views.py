@@ -123,6 +123,9 @@ class JobSummary(JobFacts, frozen=True):
     """The IDs in the list request that select this job, other than its own."""
     eligible_unix_s: float | None = None
     """The time from which the job may start, if that is not its submission. 0 means that it is not eligible."""
+    rerun_of: int = 0
+    rerun: int = 0
+    """The newest job that repeats this one."""
 
 
 class JobView(JobFacts, frozen=True):

@@ -9,10 +9,11 @@ from typing import Any
 
 import msgspec
 
-from node.api.framework.forward import JOB_ID_MAX, at_home, at_node, get_from, job_id
+from node.api.framework.forward import JOB_ID_MAX, at_node, get_from, job_id
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
+from node.api.jobs.wholes import at_home_or_whole
 from node.base.errors import HomeUnreachable, NotFound
 from node.driver.task_history import TaskHistory
 from node.peers.fan_out import fan_out
@@ -54,12 +55,12 @@ async def end(context: RequestContext) -> list[HeldTask]:
 
 
 async def at_home_with_task_details(context: RequestContext, handle_locally: LocalHandler) -> Any:
-    """Like `at_home`, but if the home node is unreachable, add the executing nodes' view of the job to the error.
+    """Like `at_home_or_whole`, but if the home node is unreachable, add the executing nodes' view to the error.
 
     Long polls get the plain error, because their clients simply retry.
     """
     try:
-        return await at_home(context, handle_locally)
+        return await at_home_or_whole(context, handle_locally)
     except HomeUnreachable as error:
         if context.declares("wait_s") and context.seconds("wait_s") is not None:
             raise

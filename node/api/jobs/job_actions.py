@@ -15,16 +15,19 @@ from node.api.framework.archived_jobs import use_archived_job
 from node.api.framework.forward import get_visible_job, home_of, job_id, select_tasks, send_to_home
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import report_unconfirmed, route
+from node.api.jobs.wholes import find_job, find_workflow, load_runs, tasks_of_workflow
 from node.api.schema.documents import ProblemDocument
 from node.base.errors import Conflict, HomeUnreachable, NodeError
 from node.security.tokens import Principal
 from scheduler.home.bulk_changes import ChangeJobs, JobChange
+from scheduler.home.jobs import Job
 from scheduler.model.errors import SchedulerError, UnknownJob
 from scheduler.model.events import CancelJob, HoldJob, ReleaseJob
 from scheduler.model.job import State
 from scheduler.model.job_id import home_number
-from scheduler.model.ranges import Ranges
+from scheduler.model.ranges import Ranges, positions_in
 from scheduler.queries.views import JobView
+from scheduler.queries.wholes import Whole, combined_state
 
 JOBS_MAX = 1_000
 JOBS_PER_EVENT = 100
@@ -36,15 +39,17 @@ Action = Literal["cancel", "hold", "release"]
 Outcome = State | Exception
 
 
-class JobActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+class JobActionBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True, omit_defaults=True):
     """An action on jobs. `jobs` has IDs with optional tasks, such as `12001` or `12001.0-24`.
 
     With `reruns`, the action also applies to the unfinished reruns whose `asked.original_job` is such a job.
+    With `whole`, it applies to all unfinished runs of the job, and an ID can also be a workflow's.
     """
 
     action: Action
     jobs: Annotated[list[str], msgspec.Meta(max_length=JOBS_MAX)]
     reruns: bool = False
+    whole: bool = False
 
 
 class JobResultDocument(msgspec.Struct, frozen=True):
@@ -89,7 +94,7 @@ async def change_jobs(context: RequestContext, body: JobActionBody) -> list[JobR
     return [results[selector] for selector in body.jobs]
 
 
-def job_change(action: Action, caller: Principal, job: JobView, tasks: Ranges) -> JobChange:
+def job_change(action: Action, caller: Principal, job: JobView | Job, tasks: Ranges) -> JobChange:
     """Return the event for an action on a job that the caller may change."""
     if action == "cancel":
         return CancelJob(job.id, time.time(), tasks, caller.name)
@@ -129,13 +134,18 @@ async def _change_elsewhere(context: RequestContext, body: JobActionBody) -> lis
 
 
 async def _change_here(context: RequestContext, body: JobActionBody) -> list[JobResultDocument]:
+    return list(map(_result, body.jobs, await change_local_jobs(context, body)))
+
+
+async def change_local_jobs(context: RequestContext, body: JobActionBody) -> list[Outcome]:
+    """Apply an action to jobs of this home, and return the new state or the error for each."""
     results = []
     for first in range(0, len(body.jobs), JOBS_PER_EVENT):
         selectors = body.jobs[first : first + JOBS_PER_EVENT]
         plans = [await _plan(context, body, selector) for selector in selectors]
         changes = [change for plan in plans for change in plan.changes]
         outcomes = iter(await _commit(context, changes))
-        for selector, plan in zip(selectors, plans, strict=True):
+        for plan in plans:
             run_outcomes = [next(outcomes) for _ in plan.changes]
             errors = [outcome for outcome in run_outcomes if isinstance(outcome, Exception)]
             if plan.outcome:
@@ -144,7 +154,7 @@ async def _change_here(context: RequestContext, body: JobActionBody) -> list[Job
                 outcome = errors[0]
             else:
                 outcome = run_outcomes[-1]
-            results.append(_result(selector, outcome))
+            results.append(outcome)
     return results
 
 
@@ -162,6 +172,8 @@ async def _plan(context: RequestContext, body: JobActionBody, selector: str) -> 
     requested_id = _id_of(selector)
     job_context = context
     try:
+        if body.whole and (plan := await _plan_whole(context, body.action, selector)):
+            return plan
         if machine.is_archived(requested_id):
             job_context = replace(context)
             await use_archived_job(job_context, requested_id)
@@ -177,3 +189,33 @@ async def _plan(context: RequestContext, body: JobActionBody, selector: str) -> 
         return _Plan(changes)
     (outcome,) = await _commit(job_context, changes)
     return _Plan(outcome=outcome)
+
+
+async def _plan_whole(context: RequestContext, action: Action, selector: str) -> _Plan | None:
+    """Plan an action on all runs of a job or workflow. Return None if the rules for a single job suffice."""
+    caller = context.principal
+    home = context.services.jobs
+    id_ = _id_of(selector)
+    tasks = select_tasks(context.services, id_, selector.partition(".")[2])
+    job = await find_job(home, id_)
+    workflow = 0 if job else id_
+    job = job or await find_workflow(home, caller, id_)
+    if job is None or not (caller.operator or caller.name == job.owner):
+        return None
+    if workflow and tasks:
+        raise tasks_of_workflow(id_)
+    selection = await load_runs(home, job.id, workflow)
+    _, element = selection.jobs.resolve(id_) or (job, None)
+    if element is not None:  # The array may be archived.
+        tasks = ((element, element),)
+    runs = [run for run in selection.jobs.values() if not tasks or positions_in(run.indices, tasks)]
+    if not runs or (len(selection.jobs) == 1 and not workflow):
+        return None
+    # Otherwise a cancellation could start a job that waits behind the cancelled one.
+    runs.sort(key=lambda run: run.id, reverse=action == "cancel")
+    if changes := [job_change(action, caller, run, tasks) for run in runs if not run.finished]:
+        return _Plan(changes)
+    if action != "cancel":
+        raise Conflict(f"Cannot {action} {selector}, because it has finished.")
+    wholes = (Whole(selection.jobs, step) for step in selection.steps.values())
+    return _Plan(outcome=combined_state(whole.state(whole.counts()) for whole in wholes))

@@ -21,10 +21,12 @@ from node.api.jobs.admission import Work, admit
 from node.api.jobs.admission_context import SubmissionBody, read_work
 from node.api.jobs.blocking_services import with_blocking_services
 from node.api.jobs.held_tasks import at_home_with_task_details
-from node.api.jobs.job_actions import job_change
+from node.api.jobs.job_actions import Action, JobActionBody, change_local_jobs, job_change
 from node.api.jobs.job_list import read_states
 from node.api.jobs.places import with_place
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
+from node.api.jobs.whole_documents import whole_document
+from node.api.jobs.wholes import RERUNS, at_home_or_whole, selected_workflow, wants_whole
 from node.api.schema import render
 from node.api.schema.documents import (
     ExplanationDocument,
@@ -36,6 +38,7 @@ from node.api.schema.documents import (
 )
 from node.api.schema.job_schema import JobBody
 from node.base.errors import InvalidValue, NotFound
+from node.base.notation.task_ranges import format_ranges
 from node.containers.allocations.resources.host_grants import SCRIPT_CALL
 from scheduler.model.events import Event, RequeueJob
 from scheduler.model.job import MAX_TASKS_PER_JOB, JobSpec
@@ -115,6 +118,7 @@ def idempotency_key(context: RequestContext) -> str:
     WAIT,
     TASKS,
     Parameter("state", "string", "only tasks in these states, such as `failed,lost`"),
+    RERUNS,
     Parameter("ranks", YES, "in an array of gangs, list all members of each element"),
     Parameter("first", "integer", "number of tasks to skip", MAX_TASKS_PER_JOB),
     Parameter.up_to("count", "maximum number of tasks", TASKS_SHOWN_MAX, low=0),
@@ -128,6 +132,8 @@ async def show(context: RequestContext) -> JobDocument:
     first = context.integer("first")
     count = context.integer("count")
     states = read_states(context.text("state"))
+    if wants_whole(context):
+        return redact_for_caller(context, await whole_document(context, first, count, states))
     if wait_s:
         with context.services.long_polls.by(context.principal.name):
             await jobs.wait(job_id, wait_s)
@@ -135,9 +141,11 @@ async def show(context: RequestContext) -> JobDocument:
     return redact_for_caller(context, render.job(view))
 
 
-@route("DELETE /v1/jobs/{id}", TASKS, at=at_home, status=202)
+@route("DELETE /v1/jobs/{id}", TASKS, RERUNS, at=at_home_or_whole, status=202)
 async def cancel(context: RequestContext) -> JobStateDocument:
     """Cancel the running and pending tasks of a job, or the selected tasks."""
+    if wants_whole(context):
+        return await _change_whole(context, "cancel")
     return await _apply_event(context, job_change("cancel", context.principal, context.job, context.tasks))
 
 
@@ -145,18 +153,24 @@ async def cancel(context: RequestContext) -> JobStateDocument:
     "POST /v1/jobs/{id}/hold",
     TASKS,
     Parameter("special_exit", ("0", "1"), "show an owner's hold of the whole job as SPECIAL_EXIT in Slurm's commands"),
-    at=at_home,
+    RERUNS,
+    at=at_home_or_whole,
     status=202,
 )
 async def hold(context: RequestContext) -> JobStateDocument:
     """Prevent a job's pending tasks from starting."""
+    if wants_whole(context):
+        context.refuse("special_exit", because="it applies to a single job")
+        return await _change_whole(context, "hold")
     event = job_change("hold", context.principal, context.job, context.tasks)
     return await _apply_event(context, msgspec.structs.replace(event, special_exit=context.flag("special_exit")))
 
 
-@route("POST /v1/jobs/{id}/release", TASKS, at=at_home, status=202)
+@route("POST /v1/jobs/{id}/release", TASKS, RERUNS, at=at_home_or_whole, status=202)
 async def release(context: RequestContext) -> JobStateDocument:
     """Release a hold. Only an operator can release an operator's hold."""
+    if wants_whole(context):
+        return await _change_whole(context, "release")
     return await _apply_event(context, job_change("release", context.principal, context.job, context.tasks))
 
 
@@ -167,6 +181,15 @@ async def requeue(context: RequestContext) -> JobStateDocument:
     change = repetition(context.job.spec, grows=False)
     document, _ = await admit(context, Work.JOB, change, lambda _: _apply_event(context, event))
     return document
+
+
+async def _change_whole(context: RequestContext, action: Action) -> JobStateDocument:
+    id_ = selected_workflow(context) or context.job.id
+    selector = f"{id_}.{format_ranges(context.tasks)}" if context.tasks else str(id_)
+    (outcome,) = await change_local_jobs(context, JobActionBody(action, [selector], whole=True))
+    if isinstance(outcome, Exception):
+        raise outcome
+    return JobStateDocument(id_, outcome)
 
 
 async def _apply_event(context: RequestContext, event: Event) -> JobStateDocument:

@@ -3,6 +3,7 @@
 from typing import Any, NamedTuple
 
 from node.api.framework.forward import at_home, home_of, issuing_home, job_id
+from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler
 from node.api.framework.services import Services
@@ -14,6 +15,8 @@ from scheduler.home.jobs import Job
 from scheduler.home.runs import current_steps
 from scheduler.model.errors import UnknownJob
 from scheduler.model.workflow_id import first_job_id, workflow_id
+
+RERUNS = Parameter("reruns", YES, "include the job's reruns, and accept a workflow's ID")
 
 
 class Selection(NamedTuple):
@@ -53,10 +56,20 @@ async def at_whole(context: RequestContext, handle_locally: LocalHandler) -> Any
         first_job = await find_workflow(services.jobs, context.principal, requested_id(context))
         if first_job is None:
             raise
-    if "." in context.path("id") or context.tasks:
+    if "." in context.path("id") or (context.declares("tasks") and context.text("tasks")):
         raise tasks_of_workflow(requested_id(context))
     context.job = services.jobs.machine.view(first_job, indices=())
     return await handle_locally()
+
+
+def wants_whole(context: RequestContext) -> bool:
+    """Return whether a request has the parameter `RERUNS`, and this node can honour it."""
+    return context.declares("reruns") and context.flag("reruns") and has_all_runs(context)
+
+
+async def at_home_or_whole(context: RequestContext, handle_locally: LocalHandler) -> Any:
+    """Act as `at_whole` if `wants_whole` is true, and otherwise as `at_home`."""
+    return await (at_whole if wants_whole(context) else at_home)(context, handle_locally)
 
 
 def requested_id(context: RequestContext) -> int:
@@ -77,16 +90,15 @@ def has_all_runs(context: RequestContext) -> bool:
     """Return whether this node can read all runs. The archive alone lacks those in an unreachable home's ledger."""
     services = context.services
     id_ = requested_id(context)
-    return home_of(services, id_) == services.node or _is_removed(services, issuing_home(services, id_))
-
-
-def _is_removed(services: Services, home: str) -> bool:
-    return not home or home in services.hosts.records.removed()
+    if home_of(services, id_) == services.node:
+        return True
+    home = issuing_home(services, id_)
+    return context.request.method == "GET" and (not home or home in services.hosts.records.removed())
 
 
 async def find_workflow(home: HomeService, caller: Principal, id_: int) -> Job | None:
     """Return the first job of the workflow with this ID, or None if the caller may see no such workflow."""
-    job = await _find(home, first_job_id(id_))
+    job = await find_job(home, first_job_id(id_))
     if job is None or workflow_id(job.spec.workflow, job.id) != id_:
         return None
     return job if caller.operator or caller.name == job.owner else None
@@ -99,7 +111,7 @@ async def load_selection(context: RequestContext) -> Selection:
 
 async def load_runs(home: HomeService, id_: int, workflow: int = 0) -> Selection:
     """Return the runs of a job, or of all steps of its `workflow`. Raises UnknownJob or SegmentUnavailable."""
-    job = await _find(home, id_)
+    job = await find_job(home, id_)
     if job is None:
         raise UnknownJob(f"Job {id_} not found.")
     jobs = JobTable()
@@ -113,7 +125,8 @@ async def load_runs(home: HomeService, id_: int, workflow: int = 0) -> Selection
     return Selection(jobs, job, workflow)
 
 
-async def _find(home: HomeService, id_: int) -> Job | None:
+async def find_job(home: HomeService, id_: int) -> Job | None:
+    """Return a job, or the array of an element. Unlike `HomeService.find`, this also works on other nodes."""
     if resolved := home.machine.find_job(id_):
         job, _ = resolved
         return job

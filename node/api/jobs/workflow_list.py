@@ -18,7 +18,8 @@ from node.api.jobs.list_rows import decode_summary
 from node.api.jobs.search import COUNT, FIRST, read_owner, read_words
 from node.api.schema.documents import JobSummaryDocument
 from node.base.errors import HomeUnreachable, NotFound
-from scheduler.queries.job_search import JobSearch, WorkflowStep
+from scheduler.model.workflow_id import first_job_id, workflow_id
+from scheduler.queries.job_search import REMOVED, UNFINISHED, JobSearch, WorkflowStep
 
 PRECEDENCE = ("running", "pending", "failed", "lost", "cancelled", "succeeded")
 """A workflow has the first of these states that any of its steps has."""
@@ -29,10 +30,12 @@ BATCH_SIZE = 500
 class WorkflowSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A workflow under the `id` of its first job. A step that was rerun counts with its newest job.
 
+    `workflow_id` is the workflow's own ID, or 0 if release 0.10 or an earlier one has accepted it.
     `states` has the number of steps in each state, and `names` has the names of the first 20 steps.
     """
 
     id: int
+    workflow_id: int
     workflow: str
     owner: str
     state: str
@@ -101,18 +104,27 @@ async def list_workflows(context: RequestContext) -> WorkflowListDocument:
 
 def _has_words(steps: Sequence[WorkflowStep], words: Sequence[str]) -> bool:
     text = " ".join(f"{step.id} {step.name} {step.owner}" for step in steps).casefold()
+    text += f" {workflow_id(steps[0].workflow, steps[0].id) or ''}"
     return all(word in text for word in words)
+
+
+def _step_states(oldest_first: Sequence[WorkflowStep]) -> dict[str, str]:
+    """Return the state of each step that was not removed. A rerun can finish before an earlier run's other tasks."""
+    newest = {step.name: step.state for step in oldest_first}
+    active = {step.name: step.state for step in oldest_first if step.state in UNFINISHED}
+    return {name: active.get(name, state) for name, state in newest.items() if state != REMOVED}
 
 
 def _summary(oldest_first: Sequence[WorkflowStep]) -> WorkflowSummaryDocument:
     first = oldest_first[0]
-    state_by_name = {step.name: step.state for step in oldest_first}
+    state_by_name = _step_states(oldest_first)
     states = Counter(state_by_name.values())
     return WorkflowSummaryDocument(
         id=first.id,
+        workflow_id=workflow_id(first.workflow, first.id),
         workflow=first.workflow,
         owner=first.owner,
-        state=min(states, key=PRECEDENCE.index),
+        state=min(states, key=PRECEDENCE.index, default="cancelled"),
         submitted_unix_s=first.submitted_unix_s,
         step_count=len(state_by_name),
         states=dict(states),
@@ -122,12 +134,13 @@ def _summary(oldest_first: Sequence[WorkflowStep]) -> WorkflowSummaryDocument:
 
 @route("GET /v1/workflows/{id}", CACHE, headers=HISTORY)
 async def show_workflow(context: RequestContext) -> WorkflowDocument:
-    """Show the workflow to which a job belongs."""
+    """Show a workflow, given its ID or that of one of its jobs."""
     job = await _requested_step(context)
     cluster = ClusterSearch(context, JobSearch(owner=job.owner, workflow=job.asked.workflow, lists_steps=True))
     found = await cluster.run()
     steps = {step.id: step for step in found.steps}
-    steps[job.id] = WorkflowStep(job.id, job.owner, job.asked.workflow, job.name, job.state, job.submitted_unix_s)
+    steps.setdefault(job.id, WorkflowStep(job.id, job.owner, job.asked.workflow, job.name, job.state, job.submitted_unix_s))
+    states = _step_states(sorted(steps.values()))
     rows = await cluster.rows(sorted(steps))
     names: dict[int, str] = {}
     shown: dict[str, WorkflowStepDocument] = {}
@@ -135,7 +148,8 @@ async def show_workflow(context: RequestContext) -> WorkflowDocument:
         row = decode_summary(rows[step_id])
         # A rerun omits the dependencies that were already satisfied.
         needs = shown[row.name].needs if row.name in shown else _needs(row, names)
-        shown[row.name] = WorkflowStepDocument(id=row.id, name=row.name, state=row.state, tasks=row.tasks, needs=needs)
+        if state := states.get(row.name):
+            shown[row.name] = WorkflowStepDocument(id=row.id, name=row.name, state=state, tasks=row.tasks, needs=needs)
         names[row.id] = row.name
         if number % BATCH_SIZE == 0:
             await trio.lowlevel.checkpoint()
@@ -146,6 +160,10 @@ async def show_workflow(context: RequestContext) -> WorkflowDocument:
 async def _requested_step(context: RequestContext) -> JobSummaryDocument:
     requested_id = job_id(context.path("id"))
     rows = await rows_by_id(context, [requested_id])
+    if not rows and not context.missing:
+        for row in (await rows_by_id(context, [first_job_id(requested_id)])).values():
+            if (job := decode_summary(row)).asked.workflow == str(requested_id):
+                return job
     if not rows and context.missing:
         raise HomeUnreachable(context.missing[0], requested_id, "it is not responding")
     if not rows:

@@ -237,6 +237,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A task of a job. If `attempt` is 0 and `node` is empty, the task has had no attempt yet.
 
     - `original_job_id`: in a rerun, the ID that the element had in the first job. It remains its `SLURM_JOB_ID`.
+    - `run`: with `reruns=1`, the job that has the task's newest run, if there are several runs.
     - `job_id`: the ID of an array element that has had an attempt, as in its `SLURM_JOB_ID`. Job endpoints accept this
       ID to select the task.
     - `health`: starting, healthy or unhealthy, if the task has a health check.
@@ -261,6 +262,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     """
 
     index: int
+    run: int | msgspec.UnsetType = msgspec.UNSET
     job_id: int | msgspec.UnsetType = msgspec.UNSET
     original_job_id: int | msgspec.UnsetType = msgspec.UNSET
     state: str
@@ -422,11 +424,38 @@ class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
     jobs: list[WaitingDocument]
 
 
+class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """One run of a job or step, with its own task counts. No later run has repeated or removed `current` of its tasks.
+
+    `sync_manifest` is as in `asked`, or empty.
+    """
+
+    id: int
+    name: str
+    state: str
+    submitted_unix_s: float
+    counts: dict[str, int]
+    current: int
+    sync_manifest: str
+
+
+class StepStateDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """A step of a workflow together with its reruns. `id` is that of its newest run."""
+
+    id: int
+    name: str
+    state: str
+    counts: dict[str, int]
+
+
 class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job as recorded by its home node, with task counts by state and up to 10,000 of the requested tasks.
 
     `full_command` is present if the command in `asked` is truncated. `own_constraints` is present if the job's
     partition or reservation has added some of the constraints in `asked`, and has the others.
+
+    `runs` is present if the response covers the job's reruns, and lists all runs, oldest first. `state`, `counts` and
+    `tasks` then have the newest run of each task. A workflow has `steps` instead of tasks, each after those it needs.
     """
 
     id: int
@@ -443,6 +472,8 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str = ""
     full_command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_constraints: list[str] | msgspec.UnsetType = msgspec.UNSET
+    runs: list[RunDocument] | msgspec.UnsetType = msgspec.UNSET
+    steps: list[StepStateDocument] | msgspec.UnsetType = msgspec.UNSET
 
 
 class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -464,6 +495,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `imposed_constraints` has the positions in `asked.constraints` that the partition or reservation has added.
     `aliases` has the requested `ids` that select this job or one of its tasks, other than its own ID.
     `eligible_unix_s` is present if a hold, dependency or start time has delayed the job. It is 0 while it is unknown.
+    `rerun_of` is the first run of a rerun. `rerun` is the newest rerun of a job that is not archived.
     `steps` is the response of GET /v1/jobs/ID/steps. It may be present if the request has `steps=1`.
     """
 
@@ -499,6 +531,8 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     imposed_constraints: tuple[int, ...] | msgspec.UnsetType = msgspec.UNSET
     eligible_unix_s: float | msgspec.UnsetType = msgspec.UNSET
     aliases: tuple[JobAlias, ...] | msgspec.UnsetType = msgspec.UNSET
+    rerun_of: int | msgspec.UnsetType = msgspec.UNSET
+    rerun: int | msgspec.UnsetType = msgspec.UNSET
     steps: list[TaskStepsDocument] | msgspec.UnsetType = msgspec.UNSET
 
 

@@ -101,6 +101,8 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         imposed_constraints=job.imposed_constraints or msgspec.UNSET,
         eligible_unix_s=msgspec.UNSET if job.eligible_unix_s is None else job.eligible_unix_s,
         aliases=job.aliases or msgspec.UNSET,
+        rerun_of=job.rerun_of or msgspec.UNSET,
+        rerun=job.rerun or msgspec.UNSET,
     )
 
 

@@ -1,14 +1,19 @@
 """Serve the failed tasks of a job, grouped by cause."""
 
+from collections.abc import Iterable
+from operator import itemgetter
+
 import msgspec
 import trio
 
-from node.api.framework.forward import at_home
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.redaction import redact_for_caller
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import route
+from node.api.jobs.whole_documents import load_wholes
+from node.api.jobs.wholes import RERUNS, at_home_or_whole, selected_workflow, tasks_of_workflow, wants_whole
 from node.base.notation.task_ranges import format_ranges
+from scheduler.home.jobs import Job
 from scheduler.model.ranges import index_ranges
 from scheduler.queries.failure_groups import FailureGroup, FailureGroups
 
@@ -47,15 +52,25 @@ class FailuresDocument(msgspec.Struct, frozen=True, kw_only=True):
     indices: str = ""
 
 
-@route("GET /v1/jobs/{id}/failures", Parameter("indices", YES, "list all failed tasks, as in `3,7-9`"), at=at_home)
+@route(
+    "GET /v1/jobs/{id}/failures",
+    Parameter("indices", YES, "list all failed tasks, as in `3,7-9`"),
+    RERUNS,
+    at=at_home_or_whole,
+)
 async def show(context: RequestContext) -> FailuresDocument:
     """Group a job's failed tasks by cause, largest group first."""
-    job = await context.services.jobs.find(context.job.id)
-    failures = FailureGroups(job)
-    # The first member of a failed element may have succeeded, and thus have a compressed record.
-    candidates = job.unpacked if job.gangs is None or job.spec.array is None else job.attempted
-    for position, index in enumerate(sorted(candidates), 1):
-        failures.add(index)
+    if wants_whole(context):
+        if workflow := selected_workflow(context):
+            raise tasks_of_workflow(workflow)
+        (whole,) = await load_wholes(context)
+        tasks = [(index, run) for run in whole.current for index in _candidates(run) if whole.is_current(run, index)]
+    else:
+        job = await context.services.jobs.find(context.job.id)
+        tasks = [(index, job) for index in _candidates(job)]
+    failures = FailureGroups()
+    for position, (index, run) in enumerate(sorted(tasks, key=itemgetter(0)), 1):
+        failures.add(run, index)
         if position % TASKS_PER_PAUSE == 0:
             await trio.lowlevel.checkpoint()
     groups = [redact_for_caller(context, _document(group)) for group in failures.largest()]
@@ -66,6 +81,11 @@ async def show(context: RequestContext) -> FailuresDocument:
         ungrouped=count - sum(group.count for group in groups),
         indices=format_ranges(tuple(index_ranges(failures.indices))) if context.flag("indices") else "",
     )
+
+
+def _candidates(job: Job) -> Iterable[int]:
+    # The first member of a failed element may have succeeded, and thus have a compressed record.
+    return job.unpacked if job.gangs is None or job.spec.array is None else job.attempted
 
 
 def _document(group: FailureGroup) -> FailureGroupDocument:
