@@ -12,11 +12,11 @@ def groups_of(results):
         name="sweep", argv=("true",), request=Resources(100, 1 << 20), array=ArrayRange(first=0, last=len(results) - 1)
     )
     job = Job(JobRecord(1001, "ana", spec, 0.0), 0.0)
-    failures = FailureGroups(job)
+    failures = FailureGroups()
     for index, result in enumerate(results):
         state = State.SUCCEEDED if result.success else State.FAILED
         job.put(index, TaskRecord(state, attempt=1, node="n1", result=result))
-        failures.add(index)
+        failures.add(job, index)
     return [(len(group.members), group.cause, group.last_line, group.lines_differ) for group in failures.largest()]
 
 
