@@ -11,8 +11,8 @@ on first use, because every command imports the package for its transport.
 """
 
 lazy from fofoca.archives import ArchiveError
-lazy from fofoca.async_client import AsyncClient, AsyncJob
-lazy from fofoca.client import Client, Job
+lazy from fofoca.async_client import AsyncClient, AsyncJob, AsyncWorkflow
+lazy from fofoca.client import Client, Job, Workflow
 lazy from fofoca.errors import (
     AgentUnreachable,
     ApiProblem,
@@ -51,6 +51,7 @@ __all__ = [
     "ArchiveError",
     "AsyncClient",
     "AsyncJob",
+    "AsyncWorkflow",
     "Client",
     "ClientError",
     "ClusterOperation",
@@ -87,6 +88,7 @@ __all__ = [
     "UnsafeCall",
     "Volume",
     "WaitTimeout",
+    "Workflow",
     "WorkflowError",
     "as_completed",
 ]

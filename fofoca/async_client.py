@@ -10,8 +10,8 @@ import anyio
 import anyio.to_thread
 
 from fofoca import environments
-from fofoca.client import connect, job_number
-from fofoca.documents import ContainerDocument, ProjectBody, ProjectDocument
+from fofoca.client import connect, job_number, refuse_workflow
+from fofoca.documents import ContainerDocument, NamedJobsDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
 from fofoca.files import Progress
@@ -96,14 +96,14 @@ class AsyncClient:
 
     async def submit_workflow(
         self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
-    ) -> dict[str, AsyncJob]:
+    ) -> AsyncWorkflow:
         """See `Client.submit_workflow`."""
-        ids = await self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
-        return {name: self.job(job_id) for name, job_id in ids.items()}
+        accepted = await self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
+        return AsyncWorkflow(self, accepted)
 
-    def job(self, job_id: SupportsInt) -> AsyncJob:
-        """Return a handle for an existing job. This sends no request."""
-        return AsyncJob(self, job_number(job_id))
+    def job(self, job_id: SupportsInt, *, this_run: bool = False) -> AsyncJob:
+        """See `Client.job`."""
+        return AsyncJob(self, job_number(job_id), this_run=this_run)
 
     async def jobs(
         self, *, state: str | None = None, name: str | None = None, owner: str | None = None
@@ -112,10 +112,16 @@ class AsyncClient:
         return await self._run(self._operations.jobs(state=state, name=name, owner=owner))
 
     async def events(
-        self, *, job: int | None = None, kinds: Iterable[str] = (), since: float | None = None, follow: bool = False
+        self,
+        *,
+        job: SupportsInt | None = None,
+        kinds: Iterable[str] = (),
+        since: float | None = None,
+        follow: bool = False,
+        this_run: bool = False,
     ) -> AsyncIterator[Event]:
         """See `Client.events`."""
-        position = event_position(job, kinds, since)
+        position = event_position(job, kinds, since, this_run=this_run)
         while True:
             events = await self._run(self._operations.next_events(position, follow))
             if not events and not follow:
@@ -242,8 +248,9 @@ class AsyncClient:
 class AsyncJob:
     """The asynchronous counterpart of `Job`. `id` is the job ID."""
 
-    def __init__(self, client: AsyncClient, job_id: int) -> None:
+    def __init__(self, client: AsyncClient, job_id: int, *, this_run: bool = False) -> None:
         self.id = job_id
+        self._reruns = None if this_run else 1
         self._client = client
         self._operations = client._operations
         self._run = client._run
@@ -256,11 +263,11 @@ class AsyncJob:
 
     async def status(self) -> JobStatus:
         """See `Job.status`."""
-        return await self._run(self._operations.status(self.id))
+        return await self._run(self._operations.status(self.id, self._reruns))
 
     async def tasks(self) -> list[Task]:
         """See `Job.tasks`."""
-        _, tasks = await self._run(self._operations.tasks(self.id))
+        _, tasks = await self._run(self._operations.tasks(self.id, self._reruns))
         return tasks
 
     async def results(self) -> list[dict[str, Any]]:
@@ -269,15 +276,15 @@ class AsyncJob:
 
     async def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """See `Job.wait`."""
-        return await self._run(self._operations.wait(self.id, timeout, check))
+        return await self._run(self._operations.wait(self.id, timeout, check, self._reruns))
 
     async def logs(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> str:
         """See `Job.logs`."""
-        return await self._run(self._operations.logs(self.id, task, stream, rank))
+        return await self._run(self._operations.logs(self.id, task, stream, rank, self._reruns))
 
     async def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> AsyncIterator[str]:
         """See `Job.follow`."""
-        position = LogPosition(task, stream, rank=rank, needs_all=True)
+        position = LogPosition(task, stream, rank=rank, needs_all=True, reruns=self._reruns)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = await self._run(self._operations.next_output(self.id, position, follow=True))
@@ -287,7 +294,7 @@ class AsyncJob:
 
     async def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:
         """See `Job.download`."""
-        return await self._run(self._operations.download(self.id, directory))
+        return await self._run(self._operations.download(self.id, directory, self._reruns))
 
     async def rerun(
         self,
@@ -309,10 +316,10 @@ class AsyncJob:
         new_ids: bool | None = None,
         memory: int | str | None = None,
         time: float | str | None = None,
-    ) -> dict[str, AsyncJob]:
+    ) -> AsyncWorkflow:
         """See `Job.rerun_workflow`."""
-        ids = await self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
-        return {name: self._client.job(job_id) for name, job_id in ids.items()}
+        accepted = await self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
+        return AsyncWorkflow(self._client, accepted)
 
     async def explain(self) -> str:
         """See `Job.explain`."""
@@ -320,12 +327,22 @@ class AsyncJob:
 
     async def cancel(self) -> None:
         """See `Job.cancel`."""
-        await self._run(self._operations.cancel(self.id))
+        await self._run(self._operations.cancel(self.id, self._reruns))
 
     async def hold(self) -> None:
         """See `Job.hold`."""
-        await self._run(self._operations.control(self.id, "hold"))
+        await self._run(self._operations.control(self.id, "hold", self._reruns))
 
     async def release(self) -> None:
         """See `Job.release`."""
-        await self._run(self._operations.control(self.id, "release"))
+        await self._run(self._operations.control(self.id, "release", self._reruns))
+
+
+class AsyncWorkflow(dict[str, AsyncJob], AsyncJob):
+    """The asynchronous counterpart of `Workflow`."""
+
+    def __init__(self, client: AsyncClient, accepted: NamedJobsDocument) -> None:
+        dict.__init__(self, {name: client.job(job_id) for name, job_id in accepted["jobs"].items()})
+        AsyncJob.__init__(self, client, accepted.get("workflow", 0))
+        if not self.id:
+            self._run = refuse_workflow

@@ -5,11 +5,11 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, Self, SupportsInt, Unpack, cast
+from typing import Any, Literal, NoReturn, Self, SupportsInt, Unpack, cast
 
 from fofoca import environments
 from fofoca.discovery import Selection, select_agents
-from fofoca.documents import ContainerDocument, ProjectBody, ProjectDocument
+from fofoca.documents import ContainerDocument, NamedJobsDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError, InvalidArgument
 from fofoca.failover import RETRY_S, Failover
 from fofoca.files import Progress
@@ -32,6 +32,10 @@ def job_number(job_id: SupportsInt) -> int:
     except TypeError, ValueError:
         expected = "Pass a job ID such as 12001. To find jobs by name, use `jobs(name=...)`."
         raise InvalidArgument("job", job_id, expected) from None
+
+
+def refuse_workflow(_operation: object) -> NoReturn:
+    raise ClientError("This workflow has no ID, because release 0.10 has accepted it. Use the jobs of its steps.")
 
 
 def connect(
@@ -134,28 +138,34 @@ class Client:
 
     def submit_workflow(
         self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
-    ) -> dict[str, Job]:
+    ) -> Workflow:
         """Submit all steps of a workflow or none, and return their jobs by name.
 
         `workflow` is the path of a TOML file, or a dictionary with the same structure. `rerun` is a job of an
         earlier run. Only the steps that did not succeed there are then submitted, with their current definitions.
         """
-        ids = self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
-        return {name: self.job(job_id) for name, job_id in ids.items()}
+        accepted = self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
+        return Workflow(self, accepted)
 
-    def job(self, job_id: SupportsInt) -> Job:
-        """Return a handle for an existing job. This sends no request."""
-        return Job(self, job_number(job_id))
+    def job(self, job_id: SupportsInt, *, this_run: bool = False) -> Job:
+        """Return a handle for a job or a workflow, without a request. `this_run` excludes the job's other runs."""
+        return Job(self, job_number(job_id), this_run=this_run)
 
     def jobs(self, *, state: str | None = None, name: str | None = None, owner: str | None = None) -> list[JobStatus]:
         """List the jobs that the user may see. `state` is a comma-separated list, such as "pending,running"."""
         return self._run(self._operations.jobs(state=state, name=name, owner=owner))
 
     def events(
-        self, *, job: int | None = None, kinds: Iterable[str] = (), since: float | None = None, follow: bool = False
+        self,
+        *,
+        job: SupportsInt | None = None,
+        kinds: Iterable[str] = (),
+        since: float | None = None,
+        follow: bool = False,
+        this_run: bool = False,
     ) -> Iterator[Event]:
         """Yield the latest 1,000 events, or all since a Unix time. With `follow`, then yield new events forever."""
-        position = event_position(job, kinds, since)
+        position = event_position(job, kinds, since, this_run=this_run)
         while True:
             events = self._run(self._operations.next_events(position, follow))
             if not events and not follow:
@@ -271,10 +281,11 @@ class Client:
 
 
 class Job:
-    """A handle for a submitted job, array or gang. `id` is the job ID."""
+    """A handle for a job, array or gang together with its reruns. Each task counts with its newest run."""
 
-    def __init__(self, client: Client, job_id: int) -> None:
+    def __init__(self, client: Client, job_id: int, *, this_run: bool = False) -> None:
         self.id = job_id
+        self._reruns = None if this_run else 1
         self._client = client
         self._operations = client._operations
         self._run = client._run
@@ -292,11 +303,11 @@ class Job:
 
     def status(self) -> JobStatus:
         """Return the job's state and its number of tasks in each state."""
-        return self._run(self._operations.status(self.id))
+        return self._run(self._operations.status(self.id, self._reruns))
 
     def tasks(self) -> list[Task]:
         """Return all tasks of the job."""
-        _, tasks = self._run(self._operations.tasks(self.id))
+        _, tasks = self._run(self._operations.tasks(self.id, self._reruns))
         return tasks
 
     def results(self) -> list[dict[str, Any]]:
@@ -308,18 +319,18 @@ class Job:
 
         Raises WaitTimeout after `timeout` seconds. With `check`, raises JobFailed unless the job succeeded.
         """
-        return self._run(self._operations.wait(self.id, timeout, check))
+        return self._run(self._operations.wait(self.id, timeout, check, self._reruns))
 
     def logs(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> str:
         """Return the output that a task has written so far. The default is the job's first task.
 
         `rank` selects a member of a gang, also within an element of an array. Bytes that are not UTF-8 are replaced.
         """
-        return self._run(self._operations.logs(self.id, task, stream, rank))
+        return self._run(self._operations.logs(self.id, task, stream, rank, self._reruns))
 
     def follow(self, task: int | None = None, *, rank: int = 0, stream: Stream = "both") -> Iterator[str]:
         """Yield pieces of a task's output as they are written, until the task has finished."""
-        position = LogPosition(task, stream, rank=rank, needs_all=True)
+        position = LogPosition(task, stream, rank=rank, needs_all=True, reruns=self._reruns)
         decoder = codecs.getincrementaldecoder("utf-8")("replace")
         while not position.is_complete:
             data = self._run(self._operations.next_output(self.id, position, follow=True))
@@ -328,8 +339,8 @@ class Job:
                 yield text
 
     def download(self, directory: str | os.PathLike[str] = ".") -> list[Path]:
-        """Download the artifacts and return their paths. Each task of an array or gang gets a subdirectory."""
-        return self._run(self._operations.download(self.id, directory))
+        """Download the artifacts and return their paths. Each step, and each task of several, gets a subdirectory."""
+        return self._run(self._operations.download(self.id, directory, self._reruns))
 
     def rerun(
         self,
@@ -358,13 +369,13 @@ class Job:
         new_ids: bool | None = None,
         memory: int | str | None = None,
         time: float | str | None = None,
-    ) -> dict[str, Job]:
-        """Submit this finished job's workflow again, and return a dictionary from step names to the new jobs.
+    ) -> Workflow:
+        """Submit this finished job's workflow again, and return it with the new jobs by step name.
 
         With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
         """
-        ids = self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
-        return {name: self._client.job(job_id) for name, job_id in ids.items()}
+        accepted = self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
+        return Workflow(self._client, accepted)
 
     def explain(self) -> str:
         """Return the reason why the job is pending, or how it was placed."""
@@ -372,12 +383,22 @@ class Job:
 
     def cancel(self) -> None:
         """Cancel the pending and running tasks. A finished job is unchanged."""
-        self._run(self._operations.cancel(self.id))
+        self._run(self._operations.cancel(self.id, self._reruns))
 
     def hold(self) -> None:
         """Prevent the pending tasks from starting."""
-        self._run(self._operations.control(self.id, "hold"))
+        self._run(self._operations.control(self.id, "hold", self._reruns))
 
     def release(self) -> None:
         """Release a hold."""
-        self._run(self._operations.control(self.id, "release"))
+        self._run(self._operations.control(self.id, "release", self._reruns))
+
+
+class Workflow(dict[str, Job], Job):
+    """A dictionary of the submitted steps' jobs by name, and a handle for the whole workflow with its own `id`."""
+
+    def __init__(self, client: Client, accepted: NamedJobsDocument) -> None:
+        dict.__init__(self, {name: client.job(job_id) for name, job_id in accepted["jobs"].items()})
+        Job.__init__(self, client, accepted.get("workflow", 0))
+        if not self.id:
+            self._run = refuse_workflow

@@ -485,6 +485,8 @@ class FoundJobDocument(TypedDict):
     imposed_constraints: NotRequired[list[int]]
     eligible_unix_s: NotRequired[float]
     aliases: NotRequired[list[JobAliasDocument]]
+    rerun_of: NotRequired[int]
+    rerun: NotRequired[int]
     steps: NotRequired[list[TaskStepsDocument]]
     partition: str
     used_nodes: list[str]
@@ -733,6 +735,7 @@ class JobActionBody(TypedDict):
     action: Literal["cancel", "hold", "release"]
     jobs: Sequence[str]
     reruns: NotRequired[bool]
+    whole: NotRequired[bool]
 
 class JobAliasDocument(TypedDict):
     id: int
@@ -765,11 +768,22 @@ class JobDocument(TypedDict):
     schedule: str
     full_command: NotRequired[list[str]]
     own_constraints: NotRequired[list[str]]
+    runs: NotRequired[list[JobRunDocument]]
+    steps: NotRequired[list[StepStateDocument]]
 
 class JobResultDocument(TypedDict):
     job: str
     state: NotRequired[str]
     problem: NotRequired[ProblemDocument]
+
+class JobRunDocument(TypedDict):
+    id: int
+    name: str
+    state: str
+    submitted_unix_s: float
+    counts: dict[str, int]
+    current: int
+    sync_manifest: str
 
 class JobStateDocument(TypedDict):
     id: int
@@ -808,6 +822,8 @@ class JobSummaryDocument(TypedDict):
     imposed_constraints: NotRequired[list[int]]
     eligible_unix_s: NotRequired[float]
     aliases: NotRequired[list[JobAliasDocument]]
+    rerun_of: NotRequired[int]
+    rerun: NotRequired[int]
     steps: NotRequired[list[TaskStepsDocument]]
 
 class JobUsageSummaryDocument(TypedDict):
@@ -1041,6 +1057,7 @@ class PartialResultDocument(TypedDict, total=False):
 
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
+    run: ReadOnly[int]
     job_id: ReadOnly[int]
     original_job_id: ReadOnly[int]
     state: ReadOnly[str]
@@ -1704,6 +1721,12 @@ class StepDocument(TypedDict):
     oom_ruled_out: bool
     details: StepDetailsDocument | None
 
+class StepStateDocument(TypedDict):
+    id: int
+    name: str
+    state: str
+    counts: dict[str, int]
+
 class StoredOutputDocument(TypedDict):
     digest: str
 
@@ -1732,6 +1755,7 @@ class SwitchedHostsDocument(TypedDict):
 
 class TaskDocument(TypedDict):
     index: int
+    run: NotRequired[int]
     job_id: NotRequired[int]
     original_job_id: NotRequired[int]
     state: str
@@ -1973,6 +1997,7 @@ class WorkflowBody(TypedDict):
 
 class WorkflowDocument(TypedDict):
     id: int
+    workflow_id: int
     workflow: str
     owner: str
     state: str
@@ -1997,6 +2022,7 @@ class WorkflowStepDocument(TypedDict):
 
 class WorkflowSummaryDocument(TypedDict):
     id: int
+    workflow_id: int
     workflow: str
     owner: str
     state: str

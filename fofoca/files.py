@@ -7,7 +7,7 @@ from contextlib import ExitStack, contextmanager
 from functools import partial
 from itertools import chain
 from pathlib import Path
-from typing import IO
+from typing import IO, NamedTuple
 lazy import shutil
 
 from fofoca.archives import Archive, ArchiveError, extract, pack_path, spool_files
@@ -19,6 +19,7 @@ from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
+from fofoca.wholes import run_of
 lazy from fofoca.result_names import ResultNames
 lazy from fofoca.sync_cache import SyncCache
 lazy from fofoca.sync_results import merge_results
@@ -31,6 +32,7 @@ TASKS_PER_PAGE = 10_000
 STOP_WAIT_S = 60.0
 """How long a download waits for cancelled tasks to exit and store the results of `--sync`."""
 STOP_POLL_S = 0.3
+ACTIVE_STATES = ("pending", "running")
 CALL_JOURNAL = ".fofoca/result.journal"
 """The checkpoint of a batch of Python calls, which only its later attempts read."""
 
@@ -102,6 +104,18 @@ def _reporting(chunks: Iterable[bytes], progress: Progress | None, name: str, to
             progress(name, sent_bytes, total_bytes)
 
 
+class _Stored(NamedTuple):
+    """The results of a job's tasks, by index."""
+
+    job: JobDocument
+    digests: dict[int, str]
+    checkpoints: dict[int, str]
+    """The checkpoints that must not replace other files."""
+    runs: dict[int, int]
+    is_stopping: bool
+    """Whether cancelled tasks have yet to store their results."""
+
+
 def download(
     agents: Agents,
     job_id: int | str,
@@ -109,6 +123,9 @@ def download(
     progress: Progress | None = None,
     warn: Warn = lambda _text: None,
     dangers: Iterable[Danger] = (),
+    *,
+    reruns: int | None = None,
+    only_new: bool = False,
 ) -> list[Path]:
     """Download the artifacts of a job's finished tasks into a directory, and return the paths of the files.
 
@@ -116,16 +133,60 @@ def download(
     after its index, or ELEMENT/RANK in an array of gangs. The results of `--sync` are merged into the directory instead
     (see `merge_results`). Raises NoArtifacts, or ClientError if the artifacts cannot be fetched or written. Raises
     IncompleteResults afterwards if there are `dangers`, or if the directory differs from that of a local run.
+
+    With `reruns`, each task has the artifacts of its newest run, and each step of a workflow gets a subdirectory.
+    `only_new` omits the runs whose results this directory has already received.
     """
-    job, digests, checkpoints, is_stopping = _stored_artifacts(agents, job_id)
-    text = f"Cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later."
-    dangers = [*dangers, *([Danger(MISSING_RESULTS, text)] if is_stopping else [])]
-    if not (digests or checkpoints or is_stopping):
+    whole = _stored_artifacts(agents, job_id, reruns)
+    job = whole.job
+    # A later step has the newer version of a file.
+    steps = {step["name"]: _stored_artifacts(agents, step["id"], reruns) for step in reversed(job.get("steps", ()))}
+    parts = {step: stored for step, stored in (steps or {"": whole}).items() if stored.runs or stored.is_stopping}
+    if not parts:
         raise NoArtifacts(_describe_no_artifacts(job))
+    dangers = list(dangers)
+    if any(stored.is_stopping for stored in parts.values()):
+        text = f"Cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later."
+        dangers.append(Danger(MISSING_RESULTS, text))
+    manifests = {run["id"]: run["sync_manifest"] for run in job.get("runs", ()) if run["state"] not in ACTIVE_STATES}
+    if "runs" not in job and job["state"] not in ACTIVE_STATES:
+        manifests[job["id"]] = job["asked"].get("sync_manifest", "")
+    known = SyncCache(Path(directory).resolve()) if only_new else None
+    received = {run for run, manifest in manifests.items() if known and known.has_received(run, manifest)}
+    paths = list[Path]()
+    try:
+        for step, stored in parts.items():
+            # Each run has received its own copy of the directory, which can contain the results of the earlier runs.
+            for run in sorted(set(stored.runs.values()) - received):
+                written, differences = _download_run(agents, stored, run, step, directory, progress, warn)
+                paths += written
+                dangers += differences
+        if "." not in str(job_id) and any(manifests.values()):
+            _settle(manifests, Path(directory))
+    except OSError as error:
+        raise ArchiveError(
+            f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."
+        ) from None
+    require_complete(agents, dangers, warn, paths)
+    return list(dict.fromkeys(paths))
+
+
+def _download_run(
+    agents: Agents,
+    stored: _Stored,
+    run: int,
+    step: str,
+    directory: str | os.PathLike[str],
+    progress: Progress | None,
+    warn: Warn,
+) -> tuple[list[Path], list[Danger]]:
+    """Download the results that one run has. Return their paths, and the differences from a local run."""
+    job, digests, checkpoints, runs, _ = stored
+    indices = [index for index, owner in runs.items() if owner == run]
     has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
     is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
-    aside = f"checkpoint-{job['id']}"
-    if checkpoints:
+    aside = f"checkpoint-{run}"
+    if not checkpoints.keys().isdisjoint(indices):
         warn(as_advice(f"only {aside} has the last complete checkpoint of a task that has not succeeded"))
     paths = list[Path]()
     staged = dict[str, Path]()
@@ -133,9 +194,9 @@ def download(
     write = partial(extract, local_names=local_names)
     try:
         with ExitStack() as cleanup:
-            for index in digests | checkpoints:
+            for index in indices:
                 label = task_label(index, with_rank=is_gang_array(job) and not is_script) if has_many_tasks else ""
-                name = f"{job['id']}.{label}" if label else str(job["id"])
+                name = f"{run}.{label}" if label else str(run)
                 if index in checkpoints:
                     checkpoint = fetch(agents, checkpoints[index], job["owner"], progress, name)
                     names = write(checkpoint, directory, checkpoints[index], below=f"{aside}/{label}")
@@ -144,7 +205,8 @@ def download(
                     continue
                 is_synced, chunks = _starts_with_manifest(fetch(agents, digest, job["owner"], progress, name))
                 if not is_synced:
-                    names = write(chunks, directory, digest, below=label, skip=CALL_JOURNAL)
+                    below = "/".join(filter(None, (step, label)))
+                    names = write(chunks, directory, digest, below=below, skip=CALL_JOURNAL)
                     paths += [Path(directory, path) for path in names]
                     continue
                 if not staged:
@@ -152,23 +214,13 @@ def download(
                     local_names.remember(known.originals)
                 staged[label] = Path(staging, str(index))
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
-            if staged:
-                merged, differences = merge_results(
-                    staged, Path(directory), job["id"], known, warn, local_names.originals
-                )
-                paths += merged
-                dangers += differences
-        if staged and "." not in str(job_id):
-            _settle(job, Path(directory))
-    except OSError as error:
-        raise ArchiveError(
-            f"Cannot write {error.filename2 or error.filename or directory}: {error.strerror}."
-        ) from None
+            if not staged:
+                return paths, []
+            merged, differences = merge_results(staged, Path(directory), run, known, warn, local_names.originals)
+            return paths + merged, differences
     finally:
         for text in local_names.warnings():
-            warn(as_advice(f"job {job['id']}: {text}"))
-    require_complete(agents, dangers, warn, paths)
-    return paths
+            warn(as_advice(f"job {run}: {text}"))
 
 
 @contextmanager
@@ -185,21 +237,22 @@ def _staging(directory: Path) -> Iterator[tuple[SyncCache, Path]]:
             shutil.rmtree(staging, ignore_errors=True)
 
 
-def _settle(job: JobDocument, directory: Path) -> None:
-    """Record that a job's results have arrived. If the user has chosen another directory, they stay only there."""
-    for root in () if job["state"] in ("pending", "running") else {directory.resolve(), Path.cwd()}:
+def _settle(manifests: Mapping[int, str], directory: Path) -> None:
+    """Record that the results of runs have arrived. If the user has chosen another directory, they stay only there."""
+    for root in {directory.resolve(), Path.cwd()}:
         with SyncCache.locked(root) as known:
-            known.settle(job["id"], job["asked"].get("sync_manifest", ""))
+            for run, manifest in manifests.items():
+                known.settle(run, manifest)
 
 
-def _stored_artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], dict[int, str], bool]:
+def _stored_artifacts(agents: Agents, job_id: int | str, reruns: int | None) -> _Stored:
     """Like `_artifacts`, but wait for the results of cancelled tasks."""
-    job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
+    stored = _artifacts(agents, job_id, reruns)
     deadline = time.monotonic() + STOP_WAIT_S
-    while is_stopping and time.monotonic() < deadline:
+    while stored.is_stopping and time.monotonic() < deadline:
         time.sleep(STOP_POLL_S)
-        job, digests, checkpoints, is_stopping = _artifacts(agents, job_id)
-    return job, digests, checkpoints, is_stopping
+        stored = _artifacts(agents, job_id, reruns)
+    return stored
 
 
 def _starts_with_manifest(chunks: Iterator[bytes]) -> tuple[bool, Iterator[bytes]]:
@@ -248,15 +301,15 @@ def fetch(
             return
 
 
-def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int, str], dict[int, str], bool]:
-    """Return a job, the digests of its tasks' artifacts and other checkpoints, and whether results are still due."""
+def _artifacts(agents: Agents, job_id: int | str, reruns: int | None) -> _Stored:
+    runs = dict[int, int]()
     checkpoints = dict[int, str]()
     is_stopping = False
     digests = dict[int, str]()
     first = 0
     ranks = None
     while True:
-        job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE, ranks=ranks).json()
+        job = agents.get_job(job_id, first=first, count=TASKS_PER_PAGE, ranks=ranks, reruns=reruns).json()
         if is_gang_array(job) and not ranks:
             ranks = 1
             continue
@@ -267,15 +320,17 @@ def _artifacts(agents: Agents, job_id: int | str) -> tuple[JobDocument, dict[int
             if "checkpoint" in task:  # With --sync, it must not bypass the merge and replace local files.
                 is_aside = task["index"] in digests or "sync_manifest" in job["asked"]
                 (checkpoints if is_aside else digests)[task["index"]] = task["checkpoint"]
+            if task["index"] in digests or task["index"] in checkpoints:
+                runs[task["index"]] = run_of(job, task)
             if task["state"] == "cancelled" and task["node"] and not result:
                 is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE
         if len(job["tasks"]) < TASKS_PER_PAGE:
-            return job, digests, checkpoints, is_stopping and "sync_manifest" in job["asked"]
+            return _Stored(job, digests, checkpoints, runs, is_stopping and "sync_manifest" in job["asked"])
 
 
 def _describe_no_artifacts(job: JobDocument) -> str:
-    if job["state"] in ("pending", "running"):
+    if job["state"] in ACTIVE_STATES:
         return f"Job {job['id']} has no artifacts yet, because it is {job['state']}. Wait for it to finish."
     if job["state"] != "succeeded":
         return f"Job {job['id']} has no artifacts. Its state is {job['state']}."

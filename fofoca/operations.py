@@ -10,18 +10,20 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, SupportsInt, cast
 
 from fofoca import files, submitter
 from fofoca.api import QueryValue, Request
-from fofoca.documents import OperationDocument
+from fofoca.documents import JobDocument, NamedJobsDocument, OperationDocument
 from fofoca.errors import (
     AgentUnreachable,
     ApiProblem,
     ClusterWarning,
     Conflict,
+    InvalidArgument,
     InvalidRequest,
     JobFailed,
+    NotFound,
     Unavailable,
     WaitTimeout,
 )
@@ -36,6 +38,7 @@ from fofoca.routes import API
 from fofoca.steps import Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import WarningText, as_delay, relayed
+from fofoca.wholes import OLD_NODE, RunEvents, missing_runs, refuses_whole, run_of
 from fofoca.workflows import rerun_body
 
 LONG_POLL_S = 10.0
@@ -73,6 +76,10 @@ class LogPosition:
     """The rank of a gang's member, until the first request has included it in `task`."""
     needs_all: bool = False
     """Whether missing output raises IncompleteResults. Otherwise it is skipped."""
+    reruns: int | None = None
+    """With 1, the task's newest run is read."""
+    run: int = 0
+    """The job that has the task, once the first request has found it."""
 
 
 @dataclass
@@ -81,6 +88,9 @@ class EventPosition:
 
     query: dict[str, QueryValue]
     cursor: str | None = None
+    whole: int = 0
+    """The job or workflow whose runs are selected, until the first request has created `runs`."""
+    runs: RunEvents | None = None
 
 
 class Operations:
@@ -181,28 +191,34 @@ class Operations:
 
     def rerun(
         self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any
-    ) -> Operation[dict[str, int]]:
+    ) -> Operation[NamedJobsDocument]:
         request = API.rerun_job(job_id, rerun_body(failed, new_ids, **job_body((), options)))
         response = yield from naming_keywords(self._change(request))
-        return dict(response.json()["jobs"])
+        return response.json()
 
     def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
-        name = (yield from self.status(job_id)).name
-        ids = yield from self.rerun(job_id, failed, new_ids, **options)
+        name = (yield from self._get(API.get_job(job_id, count=0, reruns=1))).json()["name"]
+        ids = (yield from self.rerun(job_id, failed, new_ids, **options))["jobs"]
         return ids.get(name, next(iter(ids.values())))
 
-    def status(self, job_id: int) -> Operation[JobStatus]:
-        job = (yield from self._get(API.get_job(job_id, count=0))).json()
+    def status(self, job_id: int, reruns: int | None = None) -> Operation[JobStatus]:
+        """Return a job's status. Here and below, `reruns=1` includes its reruns, and accepts a workflow's ID."""
+        job = _checked((yield from self._get(API.get_job(job_id, count=0, reruns=reruns))).json(), reruns)
         return JobStatus.from_json(job, job["counts"])
 
-    def tasks(self, job_id: int) -> Operation[tuple[JobStatus, list[Task]]]:
+    def tasks(self, job_id: int, reruns: int | None = None) -> Operation[tuple[JobStatus, list[Task]]]:
         tasks: list[Task] = []
         while True:
-            raw = (yield from self._get(API.get_job(job_id, first=len(tasks), count=TASKS_PER_PAGE))).json()
-            tasks += map(Task.from_json, raw["tasks"])
+            request = API.get_job(job_id, first=len(tasks), count=TASKS_PER_PAGE, reruns=reruns)
+            raw = (yield from self._get(request)).json()
+            tasks += (Task.from_json(task, run_of(raw, task)) for task in raw["tasks"])
             if len(raw["tasks"]) < TASKS_PER_PAGE:
-                return JobStatus.from_json(raw, raw["counts"]), tasks
+                break
+        for step in _checked(raw, reruns).get("steps", ()):
+            _, step_tasks = yield from self.tasks(step["id"], reruns)
+            tasks += step_tasks
+        return JobStatus.from_json(raw, raw["counts"]), tasks
 
     def results(self, job_id: int, *, this_run: bool = False) -> Operation[list[Row]]:
         pages = ResultPages()
@@ -221,11 +237,13 @@ class Operations:
             if not after:
                 return jobs
 
-    def wait(self, job_id: int, timeout: float | None, check: bool) -> Operation[JobStatus]:
+    def wait(self, job_id: int, timeout: float | None, check: bool, reruns: int | None = None) -> Operation[JobStatus]:
         until = None if timeout is None else self.cluster.clock() + timeout
         while True:
             try:
-                response = yield from self._get(API.get_job(job_id, count=0, wait_s=self._wait_s(until)), until)
+                response = yield from self._get(
+                    API.get_job(job_id, count=0, wait_s=self._wait_s(until), reruns=reruns), until
+                )
             except (AgentUnreachable, Unavailable) as error:
                 if not self._is_past(until):
                     raise
@@ -233,9 +251,9 @@ class Operations:
             job = response.json()
             status = JobStatus.from_json(job, job["counts"])
             if status.is_finished:
+                _checked(job, reruns)
                 if check and status.state != "succeeded":
-                    failure = job.get("last_failure")
-                    raise JobFailed(job_id, status.state, failure["reason"] if failure else "")
+                    raise JobFailed(job_id, status.state, _failure_reason(job))
                 return status
             if self._is_past(until):
                 raise WaitTimeout(f"Job {job_id} is still {status.state} after {timeout:g} s.")
@@ -248,36 +266,54 @@ class Operations:
     def _is_past(self, until: float | None) -> bool:
         return until is not None and self.cluster.clock() >= until
 
-    def cancel(self, job_id: int) -> Operation[None]:
+    def cancel(self, job_id: int, reruns: int | None = None) -> Operation[None]:
         try:
-            yield from self.cluster.call(API.cancel_job(job_id))
+            yield from self._change_runs(lambda value: API.cancel_job(job_id, reruns=value), reruns)
         except Conflict:
-            if not (yield from self.status(job_id)).is_finished:
+            if not (yield from self.status(job_id, reruns)).is_finished:
                 raise
 
-    def control(self, job_id: int, action: Literal["hold", "release"]) -> Operation[None]:
-        yield from self._change(API.control_job(job_id, action))
+    def control(self, job_id: int, action: Literal["hold", "release"], reruns: int | None) -> Operation[None]:
+        return self._change_runs(lambda value: API.control_job(job_id, action, reruns=value), reruns)
+
+    def _change_runs(self, request: Callable[[int | None], Request[Any]], reruns: int | None) -> Operation[None]:
+        try:
+            yield from self._change(request(reruns))
+        except InvalidRequest as problem:
+            if not refuses_whole(problem.document):
+                raise
+            yield from self._change(request(None))
+            warn_caller(OLD_NODE)
 
     def explain(self, job_id: int) -> Operation[str]:
         response = yield from self._get(API.explain_job(job_id))
         return str(response.json()["summary"])
 
-    def download(self, job_id: int, directory: LocalPath) -> Operation[list[Path]]:
-        dangers = files.unsuccessful_tasks(job_id, (yield from self.status(job_id)).counts)
-        return (yield from self._transfer(files.download, job_id=job_id, directory=directory, dangers=dangers))
+    def download(self, job_id: int, directory: LocalPath, reruns: int | None) -> Operation[list[Path]]:
+        dangers = files.unsuccessful_tasks(job_id, (yield from self.status(job_id, reruns)).counts)
+        return (
+            yield from self._transfer(
+                files.download, job_id=job_id, directory=directory, dangers=dangers, reruns=reruns
+            )
+        )
 
     # --- Logs and events
 
     def next_output(self, job_id: int, position: LogPosition, follow: bool) -> Operation[bytes]:
         """Return the next piece of a task's output, and advance the position."""
-        if position.task is None or position.rank:
-            job = (yield from self._get(API.get_job(job_id, count=1))).json()
+        if not position.run and (position.task is None or position.rank or position.reruns):
+            # The ranks of a gang exist only once it is placed, but its first task always does.
+            tasks = None if position.task is None or (position.rank and not position.task) else str(position.task)
+            request_job = API.get_job(job_id, count=1, tasks=tasks, reruns=position.reruns)
+            job = _checked((yield from self._get(request_job)).json(), position.reruns)
+            if "steps" in job:
+                raise InvalidArgument("job", job_id, "A workflow has no output of its own. Use the job of a step.")
             task = job["tasks"][0]["index"] if position.task is None else position.task
             is_array = job.get("asked", {}).get("array")
             position.task = member_index(task, position.rank) if is_array or task else position.rank
-            position.rank = 0
+            position.run = run_of(job, job["tasks"][0])
         request = API.get_logs(
-            job_id,
+            position.run or job_id,
             task=position.task,
             stream=position.stream,
             offset=position.offset,
@@ -294,8 +330,8 @@ class Operations:
             require_complete(self.cluster.agents(), [Danger(MISSING_RESULTS, text)], warn_caller)
         return response.body
 
-    def logs(self, job_id: int, task: int | None, stream: Stream, rank: int = 0) -> Operation[str]:
-        position = LogPosition(task, stream, rank=rank, needs_all=True)
+    def logs(self, job_id: int, task: int | None, stream: Stream, rank: int, reruns: int | None) -> Operation[str]:
+        position = LogPosition(task, stream, rank=rank, needs_all=True, reruns=reruns)
         pieces = []
         while not position.is_complete:
             piece = yield from self.next_output(job_id, position, follow=False)
@@ -304,10 +340,37 @@ class Operations:
 
     def next_events(self, position: EventPosition, follow: bool) -> Operation[list[Event]]:
         """Return the events after the position, or the latest events at first, and advance the position."""
-        wait_s = LONG_POLL_S if follow and position.cursor is not None else None
-        response = yield from self._get(API.list_events(**position.query, after=position.cursor, wait_s=wait_s))
-        position.cursor = response.headers["x-next-after"]
-        return [Event.from_json(raw) for raw in response.json()]
+        if position.whole:
+            job = yield from self._whole_if_known(position.whole)
+            position.runs = RunEvents(job) if job and "runs" in job else None
+            position.whole = 0
+        runs = position.runs
+        while True:
+            query = position.query
+            is_following = follow and position.cursor is not None
+            if runs is not None:
+                query = query | {"job": None} | runs.query(cast("float | None", query["since"]), follows=is_following)
+            wait_s = LONG_POLL_S if is_following else None
+            response = yield from self._get(API.list_events(**query, after=position.cursor, wait_s=wait_s))
+            position.cursor = response.headers["x-next-after"]
+            page = response.json()
+            new_jobs = [raw for raw in page if runs is not None and runs.may_be_rerun(raw)]
+            if runs is not None and new_jobs and (job := (yield from self._whole_if_known(runs.id))):
+                runs.update(job)
+            events = [Event.from_json(raw) for raw in page if runs is None or raw in runs]
+            if events or not page:
+                return events
+
+    def _whole_if_known(self, job_id: int) -> Operation[JobDocument | None]:
+        """Return a job with its reruns, or None. Its events outlast its record, and do not need its home node."""
+        try:
+            response = yield from self._get(API.get_job(job_id, count=0, reruns=1), until=self.cluster.clock())
+        except NotFound:
+            return None
+        except Unavailable as error:
+            warn_caller(as_delay(f"Events of reruns and steps may be missing. {error}"))
+            return None
+        return _checked(response.json(), reruns=1)
 
     # --- Services and volumes
 
@@ -383,10 +446,26 @@ class Operations:
         return ClusterOperation.from_json((yield from self._get(API.get_operation(id_))).json())
 
 
-def event_position(job: int | None, kinds: Iterable[str], since: float | None) -> EventPosition:
+def event_position(
+    job: SupportsInt | None, kinds: Iterable[str], since: float | None, *, this_run: bool
+) -> EventPosition:
     """Return the position of a new reader of events."""
     kind = kinds if isinstance(kinds, str) else ",".join(kinds)
-    return EventPosition({"job": job, "kind": kind or None, "since": since})
+    job_id = None if job is None else int(job)
+    return EventPosition({"job": job_id, "kind": kind or None, "since": since}, whole=0 if this_run else job_id or 0)
+
+
+def _checked(job: JobDocument, reruns: int | None) -> JobDocument:
+    for text in missing_runs(job) if reruns else ():
+        warn_caller(text)
+    return job
+
+
+def _failure_reason(job: JobDocument) -> str:
+    if step := next((step for step in job.get("steps", ()) if step["state"] == job["state"]), None):
+        return f"The cause is step {step['name']} (job {step['id']})."
+    failure = job.get("last_failure")
+    return failure["reason"] if failure else ""
 
 
 def find_caller() -> Origin:

@@ -51,19 +51,21 @@ class Identity(Document[VersionDocument]):
 
 @dataclass(frozen=True, kw_only=True)
 class Task(Document[TaskDocument]):
-    """One task of a job. `node` is empty and `attempt` is 0 until the task is placed."""
+    """One task of a job. `node` is empty and `attempt` is 0 until the task is placed. `job` is the ID of its run."""
 
     index: int
     state: str
+    job: int = 0
     node: str = ""
     attempt: int = 0
     exit_code: int | None = None
     reason: str = ""
 
     @classmethod
-    def from_json(cls, raw: TaskDocument) -> Self:
+    def from_json(cls, raw: TaskDocument, job: int = 0) -> Self:
         return cls(
             index=raw["index"],
+            job=job,
             state=raw["state"],
             node=raw.get("node", ""),
             attempt=raw.get("attempt", 0),

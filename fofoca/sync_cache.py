@@ -109,8 +109,10 @@ class SyncCache:
         self.awaited[manifest] = self.awaited.pop(manifest, 0) + 1
 
     def awaits(self, job_id: int, manifest: str) -> bool:
-        key = f"{job_id} {manifest}"  # Each new lab begins with the same IDs.
-        return self.awaited.get(manifest, 0) > 0 and key not in self.settled
+        return self.awaited.get(manifest, 0) > 0 and not self.has_received(job_id, manifest)
+
+    def has_received(self, job_id: int, manifest: str) -> bool:
+        return f"{job_id} {manifest}" in self.settled  # Each new lab begins with the same IDs.
 
     def settle(self, job_id: int, manifest: str) -> None:
         """Record that a job's results have arrived, or that the user has done without them."""

@@ -20,7 +20,7 @@ from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflo
 
 def submit_workflow(
     operations: Operations, workflow: LocalPath | Mapping[str, Any], rerun: int | None
-) -> Operation[dict[str, int]]:
+) -> Operation[NamedJobsDocument]:
     """Submit a workflow, or with `rerun` its steps that did not succeed in the workflow of that job."""
     if isinstance(workflow, Mapping):
         steps = parse_workflow(workflow)
@@ -47,7 +47,7 @@ def submit_workflow(
     submitted = yield from operations.submit_with(send, operations.described(body, base))
     for text in submitted.get("warnings", ()):
         warn_caller(relayed(text))
-    return dict(submitted["jobs"])
+    return submitted
 
 
 def with_step_packages(

@@ -11,7 +11,7 @@ from click.shell_completion import CompletionItem
 from fofoca.documents import ServiceDocument
 from fofoca.ranks import member_index
 from fofoca_cli import names
-from fofoca_cli.job_names import NoSuchJob, resolve
+from fofoca_cli.job_names import LAST, NoSuchJob, resolve
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import ApiProblem, InvalidValue
@@ -26,33 +26,39 @@ JOB_ID_MAX = 2**63 - 1
 _NAMED = re.compile(r"([A-Za-z].*?)(\.[0-9][0-9,/-]*)?", re.DOTALL)
 
 
-def with_job_id(text: str, *, only_reads: bool) -> str:
+def with_job_id(text: str, *, only_reads: bool, whole: bool = False) -> str:
     """Replace the job's name in a text such as `sweep` or `sweep.3` with its ID. Raises CommandError."""
     match = _NAMED.fullmatch(text)
     if match is None:
         return text
-    find = partial(resolve, connect.agents(), only_reads=only_reads)
+    find = partial(resolve, connect.agents(), only_reads=only_reads, whole=whole)
     name, task_suffix = match.groups(default="")
     if task_suffix:
         with suppress(NoSuchJob):  # A name can end like a selection of tasks.
             return str(find(text))
-    return f"{find(name)}{task_suffix}"
+    # `last.3` selects a task, which a workflow does not have.
+    return f"{find(name, whole=whole and not (task_suffix and name == LAST))}{task_suffix}"
 
 
 class JobReference[T](click.ParamType[T]):
-    """The base of the parameter types that accept a job's ID, its name or `last`."""
+    """The base of the parameter types that accept a job's ID, its name or `last`.
+
+    `whole` is for commands that act on all runs of a job and on workflows, unless they get `--this-run`.
+    """
 
     name = "job"
 
-    def __init__(self, *, only_reads: bool = False, suggested_states: str | None = None) -> None:
+    def __init__(self, *, only_reads: bool = False, whole: bool = False, suggested_states: str | None = None) -> None:
         self._only_reads = only_reads
+        self._whole = whole
         self._suggested_states = suggested_states
 
     def text_of(self, value: Any, ctx: click.Context | None) -> str:
         is_completing = ctx is not None and ctx.resilient_parsing
         if is_completing:
             return str(value)
-        return with_job_id(str(value), only_reads=self._only_reads)
+        is_this_run = ctx is not None and ctx.params.get("reruns", 1) is None
+        return with_job_id(str(value), only_reads=self._only_reads, whole=self._whole and not is_this_run)
 
     def shell_complete(self, ctx: click.Context, param: click.Parameter, incomplete: str) -> list[CompletionItem]:
         return names.jobs(incomplete, self._suggested_states)
@@ -72,6 +78,8 @@ class JobId(JobReference[int]):
 JOB_ID = JobId()
 FINISHED_JOB_ID = JobId(suggested_states="succeeded,failed,lost,cancelled")
 READ_JOB_ID = JobId(only_reads=True)
+WHOLE_ID = JobId(whole=True, suggested_states="succeeded,failed,lost,cancelled")
+READ_WHOLE_ID = JobId(only_reads=True, whole=True)
 
 
 class JobTasks(NamedTuple):
@@ -107,10 +115,12 @@ class JobTasksType(JobReference[JobTasks]):
 
 JOB_TASKS = JobTasksType(suggested_states="pending,running")
 READ_JOB_TASKS = JobTasksType(only_reads=True)
+WHOLE = JobTasksType(whole=True, suggested_states="pending,running")
+READ_WHOLE = JobTasksType(only_reads=True, whole=True)
 
 
 def job_unless_service(
-    agents: Agents, text: str, owner: str | None = None, *, only_reads: bool
+    agents: Agents, text: str, owner: str | None = None, *, only_reads: bool, whole: bool = False
 ) -> str | ServiceDocument:
     """Return the service of a name, or else the text with a job's ID. Raises ApiProblem if neither exists."""
     if not text[:1].isalpha():
@@ -121,7 +131,7 @@ def job_unless_service(
         if problem.status not in (400, 404) or owner is not None:
             raise
         try:
-            return with_job_id(text, only_reads=only_reads)
+            return with_job_id(text, only_reads=only_reads, whole=whole)
         except NoSuchJob:
             detail = f"{problem} You have no job of that name either."
             raise ApiProblem.of(problem.status, problem.document | {"detail": detail}) from None

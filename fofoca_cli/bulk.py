@@ -10,7 +10,7 @@ from fofoca.api import Request
 from fofoca.transport.agents import Agents
 from fofoca_cli.arguments import JobTasks
 from fofoca_cli.support.exit_codes import TASK_FAILED
-from fofoca_cli.support.job_actions import Action, JobResult, change_jobs
+from fofoca_cli.support.job_actions import Action, JobResult, change_jobs, change_wholes
 from node.base.errors import ApiProblem, is_outcome_unknown
 from node.base.plain_text import printable
 
@@ -50,14 +50,18 @@ def for_each[T](targets: Iterable[T], action: Callable[[T], object]) -> None:
 
 
 def change_each(
-    agents: Agents, action: Action, jobs: Sequence[JobTasks], on_result: Callable[[JobTasks, JobResult], object]
+    agents: Agents,
+    action: Action,
+    jobs: Sequence[JobTasks],
+    on_result: Callable[[JobTasks, JobResult], object],
+    reruns: int | None = None,
 ) -> None:
     """Cancel, hold or release jobs in bulk. `on_result` reports a failure like the action of `for_each`."""
 
     def send[T](request: Request[T]) -> T:
         return cast("T", agents.request(request.method, request.target, request.body).json())
 
-    results = change_jobs(send, action, [str(job.selector) for job in jobs])
+    results = (change_wholes if reruns else change_jobs)(send, action, [str(job.selector) for job in jobs])
     for_each(zip(jobs, results, strict=True), lambda pair: on_result(*pair))
 
 

@@ -50,12 +50,13 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
         with suppress(ApiProblem):  # other nodes do not report for a home that is only slow
             response = agents.list_jobs(whole=1, **filters)
             note = "Jobs submitted there are listed only if other nodes have a record of them."
+    jobs = response.json()
     if as_json:
-        output.print_json(response.json())
+        output.print_json(jobs)
     elif (width := table_width(wide)) is None:
-        output.print_table(HEAD, map(job_row, response.json()))
+        output.print_table(HEAD, map(job_row, _with_reruns(jobs)))
     else:
-        jobs = response.json() if filters.get("order") else active_first(response.json())
+        jobs = _with_reruns(jobs if filters.get("order") else active_first(jobs))
         count = sum(job["state"] in ACTIVE_STATES for job in jobs) + FINISHED_SHOWN_MAX
         shown = jobs[:count] if is_brief else jobs
         print_compact_jobs(shown, width)
@@ -67,6 +68,16 @@ def print_jobs(agents: Agents, *, as_json: bool = False, wide: bool = False, **f
         output.print_history_notes(response.headers, "Use `fofoca job history` or sacct to list all of them.")
     if missing:
         print(f"fofoca: No response from {missing}. {note}", file=sys.stderr)
+
+
+def _with_reruns(jobs: list[JobSummaryDocument]) -> list[JobSummaryDocument]:
+    """Add `rerun` to the archived jobs whose reruns are in the same list."""
+    newest = dict(sorted((job["rerun_of"], job["id"]) for job in jobs if "rerun_of" in job))
+    for job in jobs if newest else ():
+        rerun = newest.get(job.get("rerun_of", job["id"]), 0)
+        if rerun > job["id"]:
+            job.setdefault("rerun", rerun)
+    return jobs
 
 
 def active_first(jobs: list[JobSummaryDocument]) -> list[JobSummaryDocument]:
@@ -93,6 +104,8 @@ def print_compact_jobs(jobs: Sequence[JobSummaryDocument], width: int) -> None:
 def job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:
     counts = {**entry["tasks"], **{name: entry.get(name, 0) for name in ("frozen", "unhealthy")}}
     tasks = ", ".join(f"{count} {state}" for state, count in counts.items() if count)
+    if "rerun" in entry and entry["state"] not in (*ACTIVE_STATES, "succeeded"):
+        tasks = f"rerun as {entry['rerun']}, {tasks}"
     age = output.age(entry["submitted_unix_s"])
     return [
         entry["id"],

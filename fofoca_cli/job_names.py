@@ -6,6 +6,7 @@ from typing import Any
 from fofoca.transport.agents import Agents
 from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE, CommandError
 from scheduler.model.formatting import abbreviate_list
+from scheduler.model.workflow_id import workflow_id
 
 LAST = "last"
 JOBS_PER_PAGE = 200
@@ -17,21 +18,28 @@ class NoSuchJob(CommandError):
     """The caller has no job of a name."""
 
 
-def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
+def resolve(agents: Agents, name: str, *, only_reads: bool, whole: bool = False) -> int:
     """Return the ID of the caller's job. Raises NoSuchJob, or CommandError if the name is ambiguous.
 
-    A command that changes a job never guesses. One that only reads gets the newest job of that name.
+    A command that changes a job never guesses. One that only reads gets the newest job of that name. For a command
+    that acts on a `whole`, the runs of a job count as one, and `last` selects the workflow of the newest job.
     """
     owner = agents.get_identity().json()["user"]
     missing = set[str]()
+    workflows = dict[int, int]()
+    seen = dict[int, int]()
 
     def newest(**filters: Any) -> list[int]:
         matches: list[int] = []
         while True:
             response = agents.list_jobs(owner=owner, order="newest", limit=JOBS_PER_PAGE, **filters)
             missing.update(filter(None, response.missing.split(",")))
-            # The instances of a service have its name, and nobody submitted them.
-            matches += [job["id"] for job in response.json() if job["asked"].get("kind") != "service"]
+            for job in response.json():
+                identity = job.get("rerun_of", job["id"]) if whole else job["id"]
+                # The instances of a service have its name, and nobody submitted them.
+                if job["asked"].get("kind") != "service" and seen.setdefault(identity, job["id"]) not in matches:
+                    matches.append(seen[identity])
+                    workflows[job["id"]] = workflow_id(job["asked"].get("workflow", ""), job["id"])
             filters["after"] = response.headers.get("x-next-after")
             if len(matches) > 1 or not filters["after"]:  # Two jobs prove that a name is ambiguous.
                 return matches
@@ -54,4 +62,5 @@ def resolve(agents: Agents, name: str, *, only_reads: bool) -> int:
         if not only_reads:
             raise CommandError(f"{name!r} could mean several jobs: {listed}. Use an ID.")
         print(f"fofoca: {name!r} could mean the jobs {listed}. Using {ids[0]}.", file=sys.stderr)
-    return ids[0]
+    is_last_workflow = whole and name == LAST and workflows[ids[0]]
+    return workflows[ids[0]] if is_last_workflow else ids[0]

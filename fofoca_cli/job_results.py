@@ -15,11 +15,12 @@ from scheduler.model.formatting import abbreviate_list
 lazy from fofoca import files as transfers
 lazy from fofoca_cli.progress import transfer_progress
 lazy from fofoca_cli.support.waiting import wait_for
+lazy from fofoca_cli.wholes import unsuccessful_parts
 lazy from node.operations.job_outcome import describe_outcome, memory_advice
 
 
 def finish(ids: list[int], directory: str, *, wait: bool) -> None:
-    """Wait for submitted jobs if that was requested, and receive the results of --sync."""
+    """Wait for submitted jobs or a workflow if that was requested, and receive the results of --sync."""
     sys.stdout.flush()
     if not wait:
         if job_body.is_synced():
@@ -28,12 +29,10 @@ def finish(ids: list[int], directory: str, *, wait: bool) -> None:
         return
     code = 0
     for job_id in ids:
-        finished_job = wait_for(connect.agents(), job_id, None, known=True)
+        finished_job = wait_for(connect.agents(), job_id, None, known=True, reruns=1)
         assert finished_job is not None  # There is no deadline.
-        if finished_job["state"] != "succeeded":
-            print(
-                f"fofoca: {describe_outcome(finished_job)}", *memory_advice(finished_job), sep="\n  ", file=sys.stderr
-            )
+        for part in unsuccessful_parts(connect.agents(), finished_job):
+            print(f"fofoca: {describe_outcome(part)}", *memory_advice(part), sep="\n  ", file=sys.stderr)
             code = TASK_FAILED
     if job_body.is_synced():
         for job_id in reversed(ids):  # A later step has the newer version of a file.
@@ -50,7 +49,9 @@ def receive_results(job_id: int, directory: str, *, quiet: bool = False) -> None
     """Merge the results of a finished job with --sync into a directory, and list them on stderr."""
     try:
         with transfer_progress("downloading") as progress:
-            paths = transfers.download(connect.agents(), job_id, directory, progress, print_warning)
+            paths = transfers.download(
+                connect.agents(), job_id, directory, progress, print_warning, reruns=1, only_new=True
+            )
     except transfers.NoArtifacts:  # No task has run, and the caller reports why.
         return
     except IncompleteResults:

@@ -27,12 +27,13 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
         limit_s = task.get("time_limit_s", request.get("time_limit_s"))
         limit = f"time limit {output.duration(limit_s)}" if limit_s else "no time limit"
         yield f"started {output.age(task['started_unix_s'])} ago, {limit}"
+    newest_id = max((run["id"] for run in job.get("runs", ()) if run["current"]), default=job["id"])
     if counts.get("pending") and not counts.get("running"):
-        yield from _queue_lines(agents, job["id"])
+        yield from _queue_lines(agents, newest_id)
     if total == counts.get("pending"):
         return
     try:
-        summary = agents.get_job_summary(job["id"]).json()
+        summary = agents.get_job_summary(newest_id).json()
     except ApiProblem as problem:  # The home node is unreachable.
         yield f"usage is not available (status {problem.status})"
         return

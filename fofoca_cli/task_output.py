@@ -79,6 +79,8 @@ class Stream:
     name: str
     prefixed: bool
     descriptor: int = 1
+    label: str = ""
+    """The prefix of each line. The default is the task's index."""
     attempt: int | str = 0
     """The attempt to read. 0 selects the newest attempt that wrote any output."""
     alone: bool = False
@@ -224,7 +226,7 @@ class Stream:
         self.write(data)
 
     def _label(self) -> bytes:
-        return f"[{task_label(self.task)}] ".encode()
+        return f"[{self.label or task_label(self.task)}] ".encode()
 
     def _lines(self, data: bytes) -> Iterator[bytes]:
         lines = (self._partial_line + data).splitlines(keepends=True)

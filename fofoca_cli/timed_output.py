@@ -36,8 +36,6 @@ class Line(NamedTuple):
 class TimedStream(Stream):
     """One output stream of a task, read as timestamped lines."""
 
-    label: str = ""
-    """The prefix for each line."""
     since_unix_s: float | None = None
     lines_max: int | None = None
     """If set, start with this many lines from the end."""

@@ -1,9 +1,11 @@
 """Find the jobs of a call or a map that any process submitted earlier."""
 
+from collections import defaultdict
 from collections.abc import Container
-from typing import SupportsInt
+from typing import SupportsInt, cast
 
 from fofoca.client import Client, Job
+from fofoca.documents import JobDocument
 from fofoca.errors import InvalidArgument, UnsafeCall
 from fofoca.functions import payload
 from fofoca.functions.payload import MapShape
@@ -14,7 +16,7 @@ BUFFERED = "_buffered"
 
 
 def existing_job(client: Client, job_id: SupportsInt, *, is_map: bool) -> Job:
-    """Return a job that calls functions. Results are unpickled, so the job must be the user's own."""
+    """Return a map's job, or a call's newest run. Results are unpickled, so the job must be the user's own."""
     job = client.job(job_id)
     status = job.status()
     if status.owner != client.whoami().user:
@@ -24,33 +26,22 @@ def existing_job(client: Client, job_id: SupportsInt, *, is_map: bool) -> Job:
     if bool(status.raw["asked"].get("array")) != is_map:
         origin, method = ("submit", "attach") if is_map else ("map", "attach_map")
         raise InvalidArgument("job", job.id, f"It was created by Executor.{origin}. Use {method} instead.")
-    return job
+    runs = cast("JobDocument", status.raw).get("runs")
+    return client.job(runs[-1]["id"]) if runs and not is_map else job
 
 
 def batch_sizes_by_job(client: Client, job: Job, risks: Container[str]) -> dict[Job, dict[int, int]]:
     """Return the size of each batch of a map, by the newest job that has the batch and by its task index."""
     status = job.status()
     shape = MapShape.of(status.raw["asked"]["command"])
-    if shape:
-        sizes = dict(enumerate(shape.batch_sizes()))
-    else:
-        sizes = {task.index: 0 for task in job.tasks()}
+    sizes = dict(enumerate(shape.batch_sizes())) if shape else {}
     if shape and shape.token.endswith(BUFFERED) and PARTIAL_MAP not in risks:
         text = f"Job {job.id} has only one part of a map with buffersize=. To attach to a map, create it without that."
         raise UnsafeCall(with_option(PARTIAL_MAP, text))
-    sources = {job: {task.index: sizes[task.index] for task in job.tasks()}}
-    missing = sizes.keys() - sources[job].keys()
-    if missing:
-        candidates = client.jobs(name=status.name, owner=status.owner)
-        for candidate in sorted(candidates, key=lambda candidate: -candidate.id):
-            if not missing or candidate.id >= job.id:
-                continue
-            if MapShape.of(candidate.raw["asked"].get("command", ())) == shape:
-                earlier = client.job(candidate.id)
-                if own := {task.index: sizes[task.index] for task in earlier.tasks() if task.index in missing}:
-                    sources[earlier] = own
-                    missing -= own.keys()
-    if missing and PARTIAL_MAP not in risks:
-        text = f"The cluster no longer has the jobs of {len(missing)} batches of job {job.id}. Submit the map again."
+    by_run = defaultdict[int, dict[int, int]](dict)
+    for task in job.tasks():
+        by_run[task.job][task.index] = sizes.pop(task.index, 0)
+    if sizes and PARTIAL_MAP not in risks:
+        text = f"The cluster no longer has the jobs of {len(sizes)} batches of job {job.id}. Submit the map again."
         raise UnsafeCall(with_option(PARTIAL_MAP, text))
-    return sources
+    return {client.job(run, this_run=True): batches for run, batches in by_run.items()}

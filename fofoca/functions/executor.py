@@ -382,7 +382,7 @@ class Executor(concurrent.futures.Executor):
     def attach_map(self, job_id: SupportsInt, *, return_exceptions: bool = False) -> Results[Any]:
         """Return the iterator of a `map` that any process submitted earlier. Closing it does not cancel the job.
 
-        For a job from `rerun(failed=True)`, the values of the other batches come from the earlier jobs.
+        Each batch has the values of its newest run.
         """
         job = attaching.existing_job(self.client, job_id, is_map=True)
         batches: dict[int, Batch] = {}

@@ -1,48 +1,75 @@
 """`fofoca job advise`: recommend resource requests from measured usage."""
 
 import sys
+from collections.abc import Iterator
 from typing import Literal, TextIO
 
 import click
 
-from fofoca.documents import AdviceDocument
+from fofoca.documents import AdviceDocument, JobDocument
 from fofoca.transport.agents import Agents
 from fofoca_cli import output
+from fofoca_cli.arguments import READ_WHOLE_ID
 from fofoca_cli.support import connect
 from fofoca_cli.support.task_pages import fetch_full_job
+from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
+from node.operations.job_outcome import memory_advice
 
 MIN_RELATIVE_CHANGE = 0.1
 """The fraction of the current request that a change must exceed to be recommended."""
 
 
 @click.command(short_help="Recommend resource requests from past usage.")
+@click.argument("job", required=False, type=READ_WHOLE_ID, metavar="[ID]")
 @click.option("--apply", is_flag=True, help="Apply the recommendations to services. Batch jobs are not changed.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
-def advise(apply: bool, as_json: bool) -> None:
+def advise(job: int | None, apply: bool, as_json: bool) -> None:
     """Compare the resource requests of running jobs with their usage, and recommend new requests.
 
     A task's CPU need is its highest usage over a window of a few minutes. Its memory need is its peak, without the page
     cache. The recommendation adds 20%, and the busiest instance decides for a service. A task must run for an hour
     before it gets a recommendation.
+
+    ID selects one job or workflow, and adds the usage of its finished tasks. --json prints only the running ones.
     """
     agents = connect.agents()
+    whole = None if job is None else fetch_full_job(agents, job, reruns=1)
     response = agents.list_advice()
     if missing := response.missing:
         print(f"fofoca: No response from {missing}. Tasks running there are not included.", file=sys.stderr)
     rows: list[AdviceDocument] = response.json()
+    if whole is not None:
+        runs = {run["id"] for run in whole.get("runs", ())} or {whole["id"]}
+        rows = [row for row in rows if row["job"] in runs]
     advised = sorted(filter(_is_significant, rows), key=lambda row: -_freed(row)["cpu_milli"])
     if as_json:
         output.print_json(rows)
     else:
-        _print(rows, advised)
+        lines = [] if whole is None else list(_describe_finished(agents, whole))
+        for line in lines:
+            print(line)
+        if rows or not lines:
+            _print(rows, advised)
     if apply:
         services = [row for row in advised if row["kind"] == "service"]
         if missing:
             services = _fully_measured(agents, services, set(missing.split(",")))
         _apply(agents, services, sys.stderr if as_json else sys.stdout)
+
+
+def _describe_finished(agents: Agents, whole: JobDocument) -> Iterator[str]:
+    """Compare the request of a job, or of each step of a workflow, with the usage of its finished tasks."""
+    steps = (fetch_full_job(agents, step["id"], reruns=1) for step in whole.get("steps", ()))
+    for job in steps if "steps" in whole else (whole,):
+        if usage := summarize_usage(job["tasks"]):
+            requested = _amounts(job["asked"].get("cpu_milli", 0), job["asked"].get("memory_bytes", 0))
+            used = _amounts(round(1000 * usage.cpu_s / max(usage.run_s, 1.0)), usage.peak_bytes)
+            yield f"{job['id']} {job['name']}: requests {requested}, used {used} for {output.duration(usage.longest_s)}"
+            lines = [f"It {line}" for line in advice(job["asked"], usage)] + memory_advice(job)
+            yield from (f"  {line}" for line in lines or ["No recommendations"])
 
 
 def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str]) -> list[AdviceDocument]:
@@ -80,7 +107,7 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
         reason = f": {recent_count} of {len(rows)} jobs have run for less than an hour" if recent_count else ""
         print(f"No recommendations{reason}")
     else:
-        print("No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.")
+        print("No recommendations: no running job has been measured yet. For a finished job, add its ID.")
 
 
 def _is_significant(row: AdviceDocument) -> bool:

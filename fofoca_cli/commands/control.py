@@ -13,13 +13,14 @@ from fofoca.documents import JobAction, JobSummaryDocument, NodeAction, NodeDocu
 from fofoca.errors import NotFound
 from fofoca.routes import API
 from fofoca.transport.agents import Agents
-from fofoca_cli.arguments import JOB_TASKS, JobTasks, parse_task, with_job_id
+from fofoca_cli.arguments import JOB_TASKS, WHOLE, JobTasks, parse_task, with_job_id
 from fofoca_cli.bulk import change_each, for_each, raise_if_failed
 from fofoca_cli.names import NODE, TASK
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.job_actions import JobResult
 from fofoca_cli.support.risk_prompt import TERMINAL
+from fofoca_cli.wholes import this_run_option
 from node.base.errors import ApiProblem
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration
@@ -28,6 +29,7 @@ lazy from fofoca_cli.operating import evaluate, operate
 lazy from node.operations import volumes
 
 IDS = click.argument("ids", nargs=-1, required=True, type=JOB_TASKS, metavar="ID[.TASKS]...")
+WHOLES = click.argument("ids", nargs=-1, required=True, type=WHOLE, metavar="ID[.TASKS]...")
 TASKS = click.argument("tasks", nargs=-1, required=True, type=TASK, metavar="ID[.INDEX]...")
 NODES = click.argument(
     "names",
@@ -47,21 +49,23 @@ TASKS_PER_PAGE = 10_000
 
 
 @click.command(short_help="Prevent jobs from starting.")
-@IDS
+@WHOLES
+@this_run_option
 @connect.connection_options
-def hold(ids: tuple[JobTasks, ...]) -> None:
-    """Prevent jobs or array tasks (12001.0-24,30) from starting. Running tasks continue.
+def hold(ids: tuple[JobTasks, ...], reruns: int | None) -> None:
+    """Prevent jobs, workflows or array tasks (12001.0-24,30) from starting. Running tasks continue.
 
     Only an operator can release a job that an operator has held.
     """
-    change_each(connect.agents(), "hold", ids, raise_if_failed)
+    change_each(connect.agents(), "hold", ids, raise_if_failed, reruns)
 
 
 @click.command(short_help="Allow held jobs to start.")
-@IDS
+@WHOLES
+@this_run_option
 @connect.connection_options
-def release(ids: tuple[JobTasks, ...]) -> None:
-    """Allow held jobs or array tasks (12001.0-24,30) to start.
+def release(ids: tuple[JobTasks, ...], reruns: int | None) -> None:
+    """Allow held jobs, workflows or array tasks (12001.0-24,30) to start.
 
     If a job is not held but is pending for another reason, the command prints that reason.
     """
@@ -81,7 +85,7 @@ def release(ids: tuple[JobTasks, ...]) -> None:
             if explanation["pending_tasks"]:
                 print(f"fofoca: Job {job.id} is not held: {printable(explanation['summary'])}", file=sys.stderr)
 
-    change_each(agents, "release", ids, report)
+    change_each(agents, "release", ids, report, reruns)
 
 
 def _is_held(job: JobSummaryDocument) -> bool:

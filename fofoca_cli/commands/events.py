@@ -5,6 +5,7 @@ import sys
 import time
 from collections import deque
 from collections.abc import Iterator
+from contextlib import suppress
 from typing import Any
 
 import click
@@ -12,10 +13,15 @@ import click
 from fofoca.documents import EventDocument
 from fofoca.routes import API
 from fofoca.transport.agents import Agents, iter_lines
+from fofoca.wholes import RunEvents
 from fofoca_cli import output
+from fofoca_cli.arguments import job_unless_service
 from fofoca_cli.names import EVENT_SUBJECT
 from fofoca_cli.support import connect
-from node.base.errors import AgentUnreachable
+from fofoca_cli.support.exit_codes import CommandError
+from fofoca_cli.support.waiting import UNAVAILABLE
+from fofoca_cli.wholes import checked, this_run_option
+from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.task_ranges import parse_job
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
@@ -41,6 +47,7 @@ RETRIES_MAX = 30
     type=click.IntRange(1, 10_000),
     help="Show only the last N events. [default: 50, or all with --since]",
 )
+@this_run_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, one event per line.")
 @connect.connection_options
 def events(
@@ -49,9 +56,10 @@ def events(
     since: str | None,
     kind: str | None,
     limit: int | None,
+    reruns: int | None,
     as_json: bool,
 ) -> None:
-    """Show the events of the cluster, or of one job, node or service.
+    """Show the events of the cluster, or of one workflow, node, service or job with its reruns.
 
     Events record when and why jobs were submitted, placed, started, restarted and finished. They also record node
     failures, node recoveries and changes made by users.
@@ -60,19 +68,27 @@ def events(
     (`events.keep_s`).
     """
     agents = connect.agents()
-    filters: Query = {"kind": kind, **_subject_filter(agents, about)}
-    if since is not None:
-        filters["since"] = parse_since(since, time.time())
+    filters: Query = {"kind": kind, "since": None if since is None else parse_since(since, time.time())}
+    subject = _subject_filter(agents, about, reruns)
+    runs = _runs_of(agents, int(subject["job"])) if reruns and "job" in subject else None
     if not limit:
         limit = None if since else DEFAULT_LIMIT
-    past, after = _fetch_past_events(agents, filters, limit)
+
+    def query(*, follows: bool) -> Query:
+        return filters | (subject if runs is None else runs.query(filters["since"], follows=follows))
+
+    past, after = _fetch_past_events(agents, query(follows=False), limit, runs)
     for event in _chronological(past):
         _print(event, as_json=as_json)
     if follow:
         sys.stdout.flush()  # show past events before waiting for new ones
-        for event in _follow_events(agents, filters, after):
-            _print(event, as_json=as_json)
-            sys.stdout.flush()
+        for event in _follow_events(agents, query(follows=True), after):
+            if runs is not None and runs.may_be_rerun(event):
+                with suppress(AgentUnreachable, ApiProblem):  # An unreachable home node accepts no reruns.
+                    runs.update(agents.get_job(runs.id, count=0, reruns=1).json())
+            if runs is None or event in runs:
+                _print(event, as_json=as_json)
+                sys.stdout.flush()
     elif about is not None and not past:
         print(f"fofoca: No events found for {about}.", file=sys.stderr)
 
@@ -91,29 +107,48 @@ def _chronological(events: list[EventDocument]) -> list[EventDocument]:
     return [events[position] for _, position in sorted(sort_keys)]
 
 
-def _subject_filter(agents: Agents, subject: str | None) -> dict[str, str | int]:
-    """Return the query filter for a job ID, node name or service name."""
+def _subject_filter(agents: Agents, subject: str | None, reruns: int | None) -> dict[str, str | int]:
+    """Return the query filter for a job's ID, or for the name of a node, a service or a job, in this order."""
     if subject is None:
         return {}
     if subject.isdigit():
         return {"job": parse_job(subject)[0]}
-    nodes = {node["name"] for node in agents.list_nodes().json()}
-    return {"node" if subject in nodes else "service": subject}
+    if any(node["name"] == subject for node in agents.list_nodes().json()):
+        return {"node": subject}
+    # The events of a removed service, and of another user's, have only its name.
+    with suppress(ApiProblem, CommandError):
+        target = job_unless_service(agents, subject, only_reads=True, whole=bool(reruns))
+        if isinstance(target, str) and target.isdigit():
+            return {"job": int(target)}
+    return {"service": subject}
 
 
-def _fetch_past_events(agents: Agents, filters: Query, limit: int | None) -> tuple[list[EventDocument], str]:
+def _runs_of(agents: Agents, job_id: int) -> RunEvents | None:
+    """Return the filter for all runs of a job or workflow, or None if only the ID itself is known."""
+    try:
+        job = checked(agents.get_job(job_id, count=0, reruns=1).json(), reruns=1)
+    except ApiProblem as problem:  # Events outlast a job's record, and do not need its home node.
+        if problem.status == UNAVAILABLE:
+            print(f"fofoca: Events of reruns and steps are missing. {printable(str(problem))}", file=sys.stderr)
+        return None
+    return RunEvents(job) if "runs" in job else None
+
+
+def _fetch_past_events(
+    agents: Agents, filters: Query, limit: int | None, runs: RunEvents | None
+) -> tuple[list[EventDocument], str]:
     """Return the most recent matching events and the cursor after them."""
     newest: deque[EventDocument] = deque(maxlen=limit)
     after = None
     missing = ""
     while True:
-        size = PAGE_SIZE if "since" in filters else limit
+        size = PAGE_SIZE if filters["since"] is not None else limit
         response = agents.list_events(**filters, after=after, limit=size)
         page = response.json()
         after = str(response.headers["x-next-after"])
-        newest += page
+        newest += (event for event in page if runs is None or event in runs)
         missing = response.missing or missing
-        if "since" not in filters or len(page) < PAGE_SIZE:
+        if filters["since"] is None or len(page) < PAGE_SIZE:
             break
     if missing:
         print(

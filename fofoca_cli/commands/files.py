@@ -11,15 +11,17 @@ from fofoca.archives import NEVER_UNIX_S
 from fofoca.documents import FileDocument
 from fofoca.errors import IncompleteResults
 from fofoca.warning_kinds import as_advice
+from fofoca.wholes import ids_of
 from fofoca.workflows import rerun_body
 from fofoca_cli import job_body, output
-from fofoca_cli.arguments import FINISHED_JOB_ID, READ_JOB_TASKS, JobTasks
+from fofoca_cli.arguments import FINISHED_JOB_ID, READ_WHOLE, JobTasks
 from fofoca_cli.job_results import finish
 from fofoca_cli.progress import transfer_progress
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.risk_prompt import print_warning
+from fofoca_cli.wholes import checked, this_run_option
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from scheduler.model.options import OPTIONS
@@ -30,15 +32,16 @@ OWNER = click.option("--owner", metavar="USER", help="Act on this user's files (
 
 
 @click.command(short_help="Download a job's artifacts.")
-@click.argument("job", type=READ_JOB_TASKS, metavar="ID[.TASKS]")
+@click.argument("job", type=READ_WHOLE, metavar="ID[.TASKS]")
 @click.argument("directory", default=".", type=click.Path(file_okay=False))
+@this_run_option
 @click.option("--json", "as_json", is_flag=True, help="Print the paths as a JSON list.")
 @connect.connection_options
-def download(job: JobTasks, directory: str, as_json: bool) -> None:
+def download(job: JobTasks, directory: str, reruns: int | None, as_json: bool) -> None:
     """Download a job's artifacts into DIRECTORY, by default the current one, and print their paths.
 
-    Each task of an array or a multi-node job gets a subdirectory that is named after its index. Existing files with the
-    same names are replaced.
+    Each step of a workflow gets a subdirectory with its name, and each task of an array or a multi-node job one with
+    its index. A task that was rerun has the artifacts of its newest run. Existing files are replaced.
 
     The results of --sync are merged into DIRECTORY instead. Those that differ between tasks, or that would replace a
     file that has changed since the submission, go to the subdirectory fofoca-ID.
@@ -47,11 +50,11 @@ def download(job: JobTasks, directory: str, as_json: bool) -> None:
     different-results` or `--accept-risk missing-results`.
     """
     agents = connect.agents()
-    status = agents.get_job(job.selector, count=0).json()
+    status = checked(agents.get_job(job.selector, count=0, reruns=reruns).json(), reruns)
     dangers = [] if job.tasks else transfers.unsuccessful_tasks(status["id"], status["counts"])
     try:
         with transfer_progress("downloading") as progress:
-            paths = transfers.download(agents, job.selector, directory, progress, print_warning, dangers)
+            paths = transfers.download(agents, job.selector, directory, progress, print_warning, dangers, reruns=reruns)
     except IncompleteResults as error:
         _print_paths(error.paths, as_json=as_json)
         raise
@@ -110,7 +113,7 @@ def rerun(
         output.print_json(ids)
     else:
         print(*ids.values(), sep="\n")
-    finish(list(ids.values()), ".", wait=wait)
+    finish(ids_of(accepted), ".", wait=wait)
 
 
 def _current_files(job_id: int) -> dict[str, list[str]]:

@@ -45,7 +45,7 @@ SEARCH_STATES = frozenset({"waiting", "unschedulable"})
 @click.option("--account", metavar="NAME", help="List only this account's jobs.")
 @click.option("--partition", type=names.PARTITION, metavar="NAME", help="List only jobs in this partition.")
 @click.option("--node", type=names.NODE, metavar="NAME", help="List only jobs that run or ever ran on this node.")
-@click.option("--workflow", type=click.IntRange(1), metavar="ID", help="List only the steps of this job's workflow.")
+@click.option("--workflow", type=click.IntRange(1), metavar="ID", help="List only the jobs of this workflow.")
 @click.option("--since", metavar="TIME", help="Omit jobs that finished before this time, such as 2h or 2027-01-31.")
 @click.option("--until", metavar="TIME", help="Omit jobs that were submitted after this time.")
 @click.option("--sort", type=click.Choice(SORT_KEYS), metavar="KEY", help=f"Sort by one of: {', '.join(SORT_KEYS)}.")
@@ -99,7 +99,7 @@ def _query(given: dict[str, Any]) -> dict[str, Any]:
             unix_s = parse_since(query.pop(option), time.time(), f"--{option}")
             query[parameter] = max(1.0, unix_s)  # 0 would not filter.
     if "workflow" in given:
-        job = connect.agents().get_job(given["workflow"], count=0).json()
+        job = connect.agents().get_job(given["workflow"], count=0, reruns=1).json()
         query["workflow"] = job["asked"].get("workflow")
         if not query["workflow"]:
             raise CommandError(f"--workflow: Job {job['id']} is not a workflow step. Run `fofoca job workflows`.")
@@ -112,10 +112,12 @@ def _query(given: dict[str, Any]) -> dict[str, Any]:
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
 @connect.connection_options
 def workflows(owner: str | None, state: str | None, as_json: bool) -> None:
-    """List your workflows, newest first. `fofoca job ls --workflow ID` lists the steps of one."""
+    """List your workflows, newest first. `fofoca job show ID` lists the steps of one."""
     agents = connect.agents()
     response = complete_result(lambda: agents.list_workflows(owner=owner, state=state, count=COUNT_MAX))
     found = response.json()
+    for workflow in found["workflows"]:  # The API's `id` is that of the first step.
+        workflow["id"] = workflow.get("workflow_id") or workflow["id"]
     if as_json:
         output.print_json(found["workflows"])
     else:

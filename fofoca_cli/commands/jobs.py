@@ -2,6 +2,7 @@
 
 import shlex
 import sys
+from collections import defaultdict
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from contextlib import suppress
 from itertools import chain, islice
@@ -23,7 +24,7 @@ from fofoca.documents import (
 from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents
 from fofoca_cli import output
-from fofoca_cli.arguments import JOB_TASKS, READ_JOB_TASKS, JobTasks
+from fofoca_cli.arguments import READ_JOB_TASKS, READ_WHOLE, WHOLE, JobTasks
 from fofoca_cli.bulk import change_each, for_each, raise_if_failed
 from fofoca_cli.compact_table import table_width, wide_option
 from fofoca_cli.explanation import cause_lines, conclusion_lines, place_lines
@@ -34,6 +35,7 @@ from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE, CommandError
 from fofoca_cli.support.expected_starts import describe_expected_start
 from fofoca_cli.support.job_actions import JobResult
 from fofoca_cli.support.task_pages import fetch_full_job, tasks_from
+from fofoca_cli.wholes import checked, this_run_option
 from node.agent.notify.advice import advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
@@ -50,32 +52,35 @@ TASKS_SHOWN_MAX = 1000
 TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
 FORECAST_WAIT_S = 3.0
-OPTIONAL_COLUMNS = ("HEALTH", "PEAK", "ROW")
+OPTIONAL_COLUMNS = ("HEALTH", "TIME", "PEAK", "RUN", "ADDRESSES", "PORTS", "ROW")
+ATTEMPTS_SHOWN_MAX = 20
 
 FAILED_STATES = ("failed", "lost")
 
 
 @click.command(short_help="Show jobs and their tasks.")
-@click.argument("jobs", nargs=-1, required=True, type=READ_JOB_TASKS, metavar="ID[.TASKS]...")
+@click.argument("jobs", nargs=-1, required=True, type=READ_WHOLE, metavar="ID[.TASKS]...")
 @wide_option
+@this_run_option
 @click.option("--json", "as_json", is_flag=True, help="Print JSON. Several IDs give a list.")
 @connect.connection_options
-def job(jobs: tuple[JobTasks, ...], wide: bool, as_json: bool) -> None:
-    """Show jobs, with the last failure of each, and the node and result of each task.
+def job(jobs: tuple[JobTasks, ...], wide: bool, reruns: int | None, as_json: bool) -> None:
+    """Show jobs, with the last failure of each, and the node and result of each task's newest run.
 
     Failed tasks are grouped by cause and listed first. Their indexes are printed in the form that `--array` accepts.
     A terminal gets a summary with the tasks' real usage, and 20 tasks unless you select some or add --wide.
+    A workflow is shown with its steps.
     """
     agents = connect.agents()
     if as_json:
-        documents = [fetch_full_job(agents, job.selector) for job in jobs]
+        documents = [checked(fetch_full_job(agents, job.selector, reruns), reruns) for job in jobs]
         output.print_json(documents if len(jobs) > 1 else documents[0])
         return
 
     def show(position: int) -> None:
         if position:
             print()
-        _print_job(agents, jobs[position], wide)
+        _print_job(agents, jobs[position], wide, reruns)
 
     if len(jobs) == 1:
         show(0)
@@ -83,12 +88,16 @@ def job(jobs: tuple[JobTasks, ...], wide: bool, as_json: bool) -> None:
         for_each(range(len(jobs)), show)
 
 
-def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
+def _print_job(agents: Agents, job: JobTasks, wide: bool, reruns: int | None) -> None:
     if job.tasks:
-        response = fetch_full_job(agents, job.selector)
+        response = fetch_full_job(agents, job.selector, reruns)
     else:
-        response = agents.get_job(job.selector, count=TASKS_SHOWN_MAX).json()
-    state = output.coloured(response["state"])
+        response = agents.get_job(job.selector, count=TASKS_SHOWN_MAX, reruns=reruns).json()
+    state = output.coloured(checked(response, reruns)["state"])
+    if "steps" in response:
+        print(f"{response['id']} (workflow) {state}, owner {response['owner']}, home {response['home']}")
+        _print_steps(response)
+        return
     origin = f", started by schedule {response['schedule']}" if response.get("schedule") else ""
     print(f"{response['id']} ({response['name']}) {state}, owner {response['owner']}, home {response['home']}{origin}")
     count = len(response["tasks"]) if job.tasks else sum(response["counts"].values())
@@ -105,7 +114,9 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
         failed = list(_tasks_in(FAILED_STATES, agents, job, response))
     else:
         _print_summary(failure_group_lines(job.id, failures))
-        failed = agents.get_job(job.id, state=",".join(FAILED_STATES), count=TASKS_SHOWN_MAX).json()["tasks"]
+        failed = agents.get_job(job.id, state=",".join(FAILED_STATES), count=TASKS_SHOWN_MAX, reruns=reruns).json()[
+            "tasks"
+        ]
     not_failed = [task for task in response["tasks"] if task["state"] not in FAILED_STATES]
     tasks = [*failed, *not_failed][:TASKS_SHOWN_MAX]
     shown = tasks
@@ -113,10 +124,10 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
         running = _tasks_in(("running",), agents, job, response)
         others = (task for task in tasks if task["state"] not in (*FAILED_STATES, "running"))
         shown = list(islice(chain(failed, running, others), ROWS_MAX))
-    output.print_table(*_task_table(shown, on_terminal))
+    output.print_table(*_task_table(shown, on_terminal, with_addresses=wide or _has_peers(response)))
     if count > len(shown):
         print(f"... and {count - len(shown)} more (--json shows all)")
-    _print_evictions(shown)
+    _print_earlier_attempts(shown, failure)
     _print_checkpoints(shown)
     if failed and count > 1:
         listed = format_ranges(tuple(index_ranges(sorted(task["index"] for task in failed))))
@@ -128,6 +139,37 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool) -> None:
         _print_layouts(shown, response["asked"], is_short)
         _print_advice(response, tasks)
         _print_summary(memory_advice(response))
+    _print_runs(response)
+
+
+def _print_steps(workflow: JobDocument) -> None:
+    runs = defaultdict[str, list[str]](list)
+    for run in workflow["runs"]:
+        runs[run["name"]].append(str(run["id"]))
+    rows = (
+        [step["name"], step["state"], _describe_counts(step["counts"]), " ".join(runs[step["name"]])]
+        for step in workflow["steps"]
+    )
+    output.print_table(["STEP", "STATE", "TASKS", "RUNS"], rows)
+
+
+def _print_runs(job: JobDocument) -> None:
+    runs = job.get("runs", [])
+    if len(runs) > 1:
+        print("Runs (--this-run shows one):")
+        for run in runs:
+            facts = f"{_describe_counts(run['counts'])}; {run['current']:,} current"
+            print(f"  {run['id']} {run['state']}, submitted {output.age(run['submitted_unix_s'])} ago: {facts}")
+
+
+def _describe_counts(counts: dict[str, int]) -> str:
+    return ", ".join(f"{count:,} {state}" for state, count in counts.items())
+
+
+def _has_peers(job: JobDocument) -> bool:
+    """Return whether anyone is likely to connect to a job's tasks. The tasks of a plain array only compute."""
+    request = job.get("asked", {})
+    return not request.get("array") or bool(request.get("nodes")) or request.get("kind") == "service"
 
 
 def _print_advice(job: JobDocument, tasks: list[TaskDocument]) -> None:
@@ -168,19 +210,30 @@ def _print_checkpoints(tasks: Sequence[TaskDocument]) -> None:
             print(f"Task {task_label(task['index'])}:", *facts)
 
 
-def _print_evictions(tasks: Sequence[TaskDocument]) -> None:
+def _print_earlier_attempts(tasks: Sequence[TaskDocument], failure: FailureDocument | None) -> None:
+    """Print the evictions, and why the first few other attempts ended. The job's last `failure` is already printed."""
+    shown_count = 0
     for task in tasks:
-        for eviction in task.get("evictions", ()):
-            print(f"Task {task_label(task['index'])}: {printable(eviction)}")
+        lines = list(task.get("evictions", ()))
+        for earlier in task.get("previous", ()):
+            attempt = f"attempt {earlier['attempt']} "
+            is_failure = failure and (failure["task"], failure["attempt"]) == (task["index"], earlier["attempt"])
+            is_known = is_failure or any(line.startswith(attempt) for line in lines)
+            if not is_known and shown_count < ATTEMPTS_SHOWN_MAX:
+                shown_count += 1
+                lines.append(f"{attempt}on {earlier['node']} ended: {earlier['reason']}")
+        for line in lines:
+            print(f"Task {task_label(task['index'])}: {printable(line)}")
 
 
 def _tasks_in(states: Collection[str], agents: Agents, job: JobTasks, response: JobDocument) -> Iterator[TaskDocument]:
     """Return the tasks in some states. Further pages are fetched only until all of them are found."""
     tasks = response["tasks"]
     counts = response["counts"]
+    reruns = 1 if "runs" in response else None
     if job.tasks:
         return (task for task in tasks if task["state"] in states)
-    later = tasks_from(len(tasks), lambda first: agents.get_job(job.selector, first=first).json())
+    later = tasks_from(len(tasks), lambda first: agents.get_job(job.selector, first=first, reruns=reruns).json())
     matching = (task for task in islice(chain(tasks, later), sum(counts.values())) if task["state"] in states)
     return islice(matching, sum(counts.get(state, 0) for state in states))
 
@@ -249,11 +302,12 @@ def _describe_start(response: ExplanationDocument) -> str:
 
 
 @click.command(short_help="Cancel jobs and stop their running tasks.")
-@click.argument("ids", nargs=-1, type=JOB_TASKS, metavar="ID[.TASKS]...")
+@click.argument("ids", nargs=-1, type=WHOLE, metavar="ID[.TASKS]...")
 @click.option("--all", "-a", "all_jobs", is_flag=True, help="Cancel all your unfinished jobs, except services.")
+@this_run_option
 @connect.connection_options
-def cancel(ids: tuple[JobTasks, ...], all_jobs: bool) -> None:
-    """Cancel jobs or array tasks (12001.0-24,30). Pending tasks never start, and running tasks are stopped.
+def cancel(ids: tuple[JobTasks, ...], all_jobs: bool, reruns: int | None) -> None:
+    """Cancel all runs of jobs, workflows or array tasks (12001.0-24,30), and stop their running tasks.
 
     --all applies only to your own jobs, even if you are an operator. Schedules continue to start new runs.
     """
@@ -275,7 +329,7 @@ def cancel(ids: tuple[JobTasks, ...], all_jobs: bool) -> None:
             print(f"fofoca: Job {job.id} has already finished ({result}).", file=sys.stderr)
         return not had_finished
 
-    change_each(agents, "cancel", ids, report)
+    change_each(agents, "cancel", ids, report, reruns)
 
 
 def _cancel_all(agents: Agents) -> None:
@@ -320,8 +374,10 @@ def failure_lines(failure: FailureDocument) -> list[str]:
     return [printable(summary), *(f"  {printable(line)}" for line in lines)]
 
 
-def _task_table(tasks: list[TaskDocument], on_terminal: bool) -> tuple[list[str], list[list[Any]]]:
-    """Return the header and rows of the task table. A terminal gets no empty columns, but scripts rely on some."""
+def _task_table(
+    tasks: list[TaskDocument], on_terminal: bool, *, with_addresses: bool
+) -> tuple[list[str], list[list[Any]]]:
+    """Return the header and rows of the task table. Most columns are omitted if they are empty."""
     columns: dict[str, list[object]] = {
         "TASK": [task_label(task["index"]) for task in tasks],
         "STATE": ["frozen" if task.get("frozen") else task["state"] for task in tasks],
@@ -329,15 +385,27 @@ def _task_table(tasks: list[TaskDocument], on_terminal: bool) -> tuple[list[str]
         "NODE": [task["node"] for task in tasks],
         "ATTEMPT": [task["attempt"] for task in tasks],
         "EXIT": [task["exit_code"] for task in tasks],
+        "TIME": [_run_time(task) for task in tasks],
         "PEAK": [_peak(task) for task in tasks],
-        "ADDRESSES": [" ".join(task.get("addresses", ())) for task in tasks],
+        "RUN": [task.get("run", "") for task in tasks],
+        "ADDRESSES": [" ".join(task.get("addresses", ())) if with_addresses else "" for task in tasks],
         "PORTS": [_ports(task) for task in tasks],
         "REASON": [_reason(task) for task in tasks],
         "ROW": [_row(task) for task in tasks],
     }
-    optional = (*OPTIONAL_COLUMNS, "ADDRESSES", "PORTS", "REASON") if on_terminal else OPTIONAL_COLUMNS
+    optional = (*OPTIONAL_COLUMNS, "REASON") if on_terminal else OPTIONAL_COLUMNS
     head = [name for name, cells in columns.items() if name not in optional or any(cells)]
     return head, [list(row) for row in zip(*(columns[name] for name in head), strict=True)]
+
+
+def _run_time(task: TaskDocument) -> str:
+    """Format the run time of the task's latest attempt, or return "" if that has not started."""
+    if task["state"] == "running":
+        return output.age(task["started_unix_s"]) if task.get("started_unix_s") else ""
+    result = task.get("result")
+    if not result or not result["started_unix_s"]:
+        return ""
+    return output.duration(max(0.0, result["ended_unix_s"] - result["started_unix_s"]))
 
 
 def _peak(task: TaskDocument) -> str:
@@ -370,7 +438,7 @@ def fetch_failures(agents: Agents, job: JobDocument) -> FailuresDocument | None:
     """Return the grouped failures of an array, or None if it has none."""
     if "array" not in job.get("asked", {}) or not any(map(job["counts"].get, FAILED_STATES)):
         return None
-    return agents.get_job_failures(job["id"], indices=1).json()
+    return agents.get_job_failures(job["id"], indices=1, reruns=1 if "runs" in job else None).json()
 
 
 def failure_group_lines(job_id: int, failures: FailuresDocument) -> Iterator[str]:

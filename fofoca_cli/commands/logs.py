@@ -2,7 +2,7 @@
 
 import sys
 import time
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -12,17 +12,19 @@ from typing import Any, NamedTuple
 import click
 from click.shell_completion import CompletionItem
 
-from fofoca.documents import JobDocument, PreviousAttemptDocument, ServiceDocument
+from fofoca.documents import JobDocument, PreviousAttemptDocument, ServiceDocument, TaskDocument
 from fofoca.ranks import is_gang_array, task_label
 from fofoca.transport.agents import Agents
+from fofoca.wholes import run_of
 from fofoca_cli.arguments import READ_JOB_TASKS, JobTasks, job_unless_service
 from fofoca_cli.names import TASK_OR_SERVICE
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import INCOMPLETE, CommandError
 from fofoca_cli.support.task_pages import fetch_all_ranks, fetch_full_job, is_open_ended
-from fofoca_cli.support.waiting import is_retryable
+from fofoca_cli.support.waiting import FINAL_STATES, UNAVAILABLE, is_retryable
 from fofoca_cli.task_output import Stream, follow_with_retries
 from fofoca_cli.timed_output import Printer, TimedStream, follow, print_existing
+from fofoca_cli.wholes import checked, this_run_option
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since
@@ -60,6 +62,7 @@ class LogSource(click.ParamType[JobTasks | str]):
 @click.option("--stderr", "only_stderr", is_flag=True, help="Show only standard error.")
 @click.option("--attempt", type=click.IntRange(1), metavar="N", help="Show only the output of this attempt.")
 @click.option("--previous", "-p", is_flag=True, help="Show only the output of the attempt before the newest.")
+@this_run_option
 @click.option("--owner", metavar="USER", help="Owner of the service (operators only).")
 @connect.connection_options
 def logs(
@@ -74,10 +77,12 @@ def logs(
     attempt: int | None,
     previous: bool,
     owner: str | None,
+    reruns: int | None = 1,
 ) -> None:
-    """Print the output of a job, service or site.
+    """Print the output of a job, workflow, service or site.
 
-    For a job, stdout is printed before stderr. If there are several tasks, each line is prefixed with its task index.
+    For a job, stdout is printed before stderr, from each task's newest run. If there are several tasks, each line is
+    prefixed with its step and task index.
 
     For a service, the lines of all instances are sorted by time and prefixed with the instance's job ID. --follow
     includes new instances. Lines are also sorted by time for sites (such as b:u:shop:1), and for jobs when you use
@@ -91,7 +96,7 @@ def logs(
     agents = connect.agents()
     status = None
     if isinstance(source, str) and ":" not in source:
-        target = job_unless_service(agents, source, owner, only_reads=True)
+        target = job_unless_service(agents, source, owner, only_reads=True, whole=bool(reruns) and task is None)
         if isinstance(target, str):
             source = READ_JOB_TASKS.convert(target, param=None, ctx=None)
         else:
@@ -104,6 +109,7 @@ def logs(
         since_unix_s=since_option(since),
         attempt=selected_attempt,
         follow=follow,
+        reruns=reruns,
     )
     if isinstance(source, str):
         if task is not None or attempt is not None:
@@ -114,19 +120,70 @@ def logs(
         print_timed(options, timestamps, kind(options, source, owner, status=status))
         return
     tasks = JobTasks(source.id, ((task, task),)) if task is not None else source
-    job = _job_with_ranks(agents, tasks)
-    indices, skipped = _readable_tasks(options, job) if job else ([tasks.tasks[0][0]], 0)
-    labelled = len(indices) + skipped > 1
+    job = _job_with_ranks(options, tasks)
+    is_timed = tail is not None or since is not None or timestamps
     if follow and job and _may_gain_output(job, tasks):
-        no_output = print_timed(options, timestamps, GangTasks(options, tasks))
-    elif tail is not None or since is not None or timestamps:
-        no_output = print_timed(options, timestamps, options.job_streams(tasks.id, indices, labelled))
+        no_output = print_timed(options, timestamps, GrowingTasks(options, tasks))
     else:
-        no_output = _print_raw(options, tasks.id, indices, labelled)
-    if skipped:
-        raise click.exceptions.Exit(INCOMPLETE)
+        no_output = _print_tasks(options, tasks, job, is_timed=is_timed, timestamps=timestamps)
     if no_output:
-        _explain_missing_output(agents, tasks)
+        _explain_missing_output(options, tasks)
+
+
+class Source(NamedTuple):
+    """A task whose output is printed. `job` is its run."""
+
+    job: int
+    task: int
+    label: str
+
+
+def _print_tasks(
+    options: LogOptions, selection: JobTasks, job: JobDocument | None, *, is_timed: bool, timestamps: bool
+) -> bool:
+    """Print the output of the selected tasks. Return True if there was none."""
+    seen = set[Source]()
+    no_output = True
+    is_incomplete = False
+    while True:
+        sources = [] if job else [Source(selection.id, selection.tasks[0][0], "")]
+        for step, part in _parts(options, job, skipped=()) if job else ():
+            readable = _readable_tasks(options, part)
+            is_incomplete |= len(readable) < len(part["tasks"])
+            sources += _sources(step, part, readable, labelled=len(part["tasks"]) > 1)
+        sources = [source for source in sources if source not in seen]
+        seen.update(sources)
+        if is_timed:
+            no_output &= print_timed(options, timestamps, options.job_streams(sources))
+        else:
+            no_output &= _print_raw(options, sources)
+        if is_incomplete:
+            raise click.exceptions.Exit(INCOMPLETE)
+        if not (options.follow and job and _has_new_run(options, job)):
+            return no_output
+        job = fetch_all_ranks(options.agents, selection.selector, options.reruns)
+
+
+def _has_new_run(options: LogOptions, job: JobDocument) -> bool:
+    with suppress(AgentUnreachable, ApiProblem):  # An unreachable home node accepts no reruns.
+        if "runs" in job:
+            return len(options.agents.get_job(job["id"], count=0, reruns=1).json().get("runs", ())) > len(job["runs"])
+    return False
+
+
+def _parts(options: LogOptions, job: JobDocument, skipped: Container[int]) -> Iterator[tuple[str, JobDocument]]:
+    """Yield a job, or the name and the job of each step of a workflow that has started and is not `skipped`."""
+    if "steps" not in job:
+        yield "", job
+    for step in job.get("steps", ()):
+        if step["state"] != "pending" and step["id"] not in skipped:
+            yield step["name"], fetch_all_ranks(options.agents, step["id"], reruns=1)
+
+
+def _sources(step: str, job: JobDocument, tasks: Iterable[TaskDocument], *, labelled: bool) -> Iterator[Source]:
+    for task in tasks:
+        label = ".".join(filter(None, (step, task_label(task["index"]) if labelled else "")))
+        yield Source(run_of(job, task), task["index"], label)
 
 
 @dataclass(frozen=True)
@@ -139,13 +196,10 @@ class LogOptions:
     since_unix_s: float | None
     attempt: int | str
     follow: bool
+    reruns: int | None = None
 
-    def job_streams(self, job_id: int, tasks: list[int], labelled: bool) -> list[TimedStream]:
-        return [
-            stream
-            for index in tasks
-            for stream in self.task_streams(job_id, index, task_label(index) if labelled else "")
-        ]
+    def job_streams(self, sources: Iterable[Source]) -> list[TimedStream]:
+        return [stream for source in sources for stream in self.task_streams(*source)]
 
     def task_streams(self, job_id: int, index: int, label: str) -> list[TimedStream]:
         # With --since, earlier attempts may also have output after that time.
@@ -264,50 +318,57 @@ class ProjectTasks(Iterable[TimedStream]):
 
 
 @dataclass
-class GangTasks(Iterable[TimedStream]):
-    """The output streams of a job whose members are known only when they are placed."""
+class GrowingTasks(Iterable[TimedStream]):
+    """The output streams of a workflow, or of a job whose members are known only when they are placed."""
 
     options: LogOptions
     selection: JobTasks
-    _seen: set[int] = field(default_factory=set)
+    _seen: set[Source] = field(default_factory=set)
+    _complete_steps: set[int] = field(default_factory=set)
     _last_response_at: float | None = None
 
     def __iter__(self) -> Iterator[TimedStream]:
         return iter(self.poll_new_streams() or ())
 
     def poll_new_streams(self) -> list[TimedStream] | None:
-        """Return the streams of new members, or None if no more can appear."""
+        """Return the streams of new tasks, or None if no more can appear."""
         try:
-            tasks = fetch_all_ranks(self.options.agents, self.selection.selector)["tasks"]
+            job = fetch_all_ranks(self.options.agents, self.selection.selector, self.options.reruns)
+            parts = list(_parts(self.options, job, self._complete_steps))
         except (AgentUnreachable, ApiProblem) as error:
             if not is_retryable(error, self._last_response_at):
                 raise
             return []
         self._last_response_at = time.monotonic()
-        indices = [task["index"] for task in tasks if task["index"] not in self._seen]
-        if not indices and not any(task["state"] in ("pending", "running") for task in tasks):
+        sources: list[Source] = []
+        for step, part in parts:
+            sources += _sources(step, part, part["tasks"], labelled=len(part["tasks"]) > 1 or is_open_ended(part))
+            if step and not is_open_ended(part):
+                self._complete_steps.add(part["id"])
+        sources = [source for source in sources if source not in self._seen]
+        states = [job["state"]] if "steps" in job else [task["state"] for task in job["tasks"]]
+        if not sources and FINAL_STATES.issuperset(states):
             return None
-        self._seen.update(indices)
-        return self.options.job_streams(self.selection.id, indices, labelled=True)
+        self._seen.update(sources)
+        return self.options.job_streams(sources)
 
 
 def _may_gain_output(job: JobDocument, selection: JobTasks) -> bool:
     if not is_open_ended(job):
-        return False
+        return "steps" in job
     if job["asked"].get("directory") and not job["asked"].get("command"):  # A script writes through its rank 0.
         return False
     return is_gang_array(job) or not selection.tasks
 
 
-def _job_with_ranks(agents: Agents, job: JobTasks) -> JobDocument | None:
-    """Return the job with the selected tasks, or None if the selection is a single container."""
-    if size(job.tasks) != 1:
-        return fetch_all_ranks(agents, job.selector)
-    with suppress(ApiProblem):  # The request for the output then reports the error, or retries.
-        document = fetch_all_ranks(agents, job.selector)
-        if is_gang_array(document):
-            return document
-    return None
+def _job_with_ranks(options: LogOptions, job: JobTasks) -> JobDocument | None:
+    """Return the job with the selected tasks, or None if it is unavailable and a single task is selected."""
+    try:
+        return checked(fetch_all_ranks(options.agents, job.selector, options.reruns), options.reruns)
+    except ApiProblem as problem:
+        if size(job.tasks) != 1 or problem.status != UNAVAILABLE:
+            raise
+        return None  # The request for the output then reports the error, or retries.
 
 
 class SiteTasks(ServiceTasks):
@@ -323,9 +384,9 @@ class SiteTasks(ServiceTasks):
         return {"name": "-".join(("site", *self.name.split(":")[2:]))}
 
 
-def _explain_missing_output(agents: Agents, job: JobTasks) -> None:
+def _explain_missing_output(options: LogOptions, job: JobTasks) -> None:
     """Print the state reason of tasks without output, because they may never have run."""
-    for task in fetch_full_job(agents, job.selector)["tasks"][:EXPLAINED_MAX]:
+    for task in fetch_full_job(options.agents, job.selector, options.reruns)["tasks"][:EXPLAINED_MAX]:
         if task["state"] in ("pending", "failed", "lost", "cancelled") and task.get("reason"):
             print(
                 f"fofoca: Task {task_label(task['index'])} has no output: {printable(task['reason'])}", file=sys.stderr
@@ -338,7 +399,7 @@ def print_timed(options: LogOptions, timestamps: bool, tasks: Iterable[TimedStre
     printer = Printer(timestamps)
     for stream in streams:
         stream.others = streams
-    if options.follow and isinstance(tasks, ServiceTasks | ProjectTasks | GangTasks):
+    if options.follow and isinstance(tasks, ServiceTasks | ProjectTasks | GrowingTasks):
         streams = follow(streams, printer, tasks.poll_new_streams)
     elif options.follow:
         streams = follow(streams, printer, lambda: None)
@@ -371,13 +432,13 @@ def _explain_restarts(options: LogOptions, streams: Sequence[TimedStream]) -> No
             print_existing(last_lines, Printer(timestamps=True))
 
 
-def _print_raw(options: LogOptions, job_id: int, tasks: list[int], labelled: bool) -> bool:
+def _print_raw(options: LogOptions, sources: Sequence[Source]) -> bool:
     """Print the raw output, stdout before stderr. Return True if there was no output."""
     selected_attempt = options.attempt
     alone = bool(selected_attempt) or not options.follow
     streams = [
-        Stream(options.agents, job_id, index, name, prefixed=labelled, attempt=selected_attempt, alone=alone)
-        for index in tasks
+        Stream(options.agents, job, index, name, bool(label), label=label, attempt=selected_attempt, alone=alone)
+        for job, index, label in sources
         for name in options.outputs
     ]
     for stream in streams:
@@ -400,19 +461,20 @@ def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
 
     If the attempt was selected automatically and is not the newest, print a notice.
     """
-    attempt_by_task: dict[int, int | str] = {}
+    attempt_by_task: dict[tuple[int, int], int | str] = {}
     for stream in streams:
-        stream.attempt = attempt_by_task.get(stream.task, stream.attempt)
+        task = (stream.job_id, stream.task)
+        stream.attempt = attempt_by_task.get(task, stream.attempt)
         stream.copy_existing()
         if stream.is_continued:
             continue
-        if auto_selected and stream.task not in attempt_by_task and 0 < int(stream.attempt) < stream.newest:
+        if auto_selected and task not in attempt_by_task and 0 < int(stream.attempt) < stream.newest:
             task_text = f" of task {task_label(stream.task)}" if stream.prefixed else ""
             print(
                 f"fofoca: Attempt {stream.newest}{task_text} has no output yet. Showing attempt {stream.attempt}.",
                 file=sys.stderr,
             )
-        attempt_by_task[stream.task] = stream.attempt
+        attempt_by_task[task] = stream.attempt
 
 
 def since_option(text: str | None) -> float | None:
@@ -429,8 +491,8 @@ def output_names(follow: bool, only_stdout: bool, only_stderr: bool) -> list[str
     return ["both"] if follow else ["stdout", "stderr"]
 
 
-def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], int]:
-    """Return the indices of the selected tasks whose output can be read, and the number of other selected tasks.
+def _readable_tasks(options: LogOptions, job: JobDocument) -> list[TaskDocument]:
+    """Return the selected tasks whose output can be read.
 
     Prints one line for each unreachable node, because a request for each of its tasks would have to time out.
     """
@@ -444,7 +506,7 @@ def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], i
         if task.get("node") in unreachable and not (options.follow and task["state"] in ("pending", "running")):
             skipped.setdefault(task["node"], []).append(task["index"])
         else:
-            readable.append(int(task["index"]))
+            readable.append(task)
     for node, indices in sorted(skipped.items()):
         noun = "tasks" if len(indices) > 1 else "task"
         which = f"{noun} {format_ranges(tuple(index_ranges(sorted(indices))))}"
@@ -454,7 +516,7 @@ def _readable_tasks(options: LogOptions, job: JobDocument) -> tuple[list[int], i
         message = f"Node {node} is {'asleep' if is_asleep else 'unreachable'}, so the output of {which} is missing."
         advice = f" Wake it with `fofoca node wake {node} --wait`." if is_asleep else ""
         print(f"fofoca: {message}{advice}", file=sys.stderr, flush=True)
-    return readable, len(tasks) - len(readable)
+    return readable
 
 
 def _unreachable_nodes(agents: Agents) -> dict[str, str]:

@@ -6,6 +6,7 @@ from typing import Any
 import click
 
 from fofoca.documents import ForecastDocument
+from fofoca.wholes import ids_of
 from fofoca_cli import job_body, output
 from fofoca_cli.explanation import cause_lines, conclusion_lines
 from fofoca_cli.job_results import finish
@@ -147,7 +148,11 @@ def _submit_workflow(
         output.print_json(accepted["jobs"])
     else:
         print(*accepted["jobs"].values(), sep="\n")
-    return list(accepted["jobs"].values())
+    if workflow := accepted.get("workflow"):
+        click.echo(
+            f"fofoca: The workflow's ID is {workflow}. `fofoca job wait {workflow}` waits for all steps.", err=True
+        )
+    return ids_of(accepted)
 
 
 def forecast_text(forecast: ForecastDocument) -> str:

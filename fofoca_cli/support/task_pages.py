@@ -9,17 +9,18 @@ lazy from fofoca.transport.agents import Agents
 TASKS_PER_PAGE = 10_000
 
 
-def fetch_full_job(agents: Agents, selector: int | str) -> JobDocument:
+def fetch_full_job(agents: Agents, selector: int | str, reruns: int | None = None) -> JobDocument:
     """Return a job with all of its selected tasks."""
-    job = agents.get_job(selector).json()
-    return with_all_tasks(job, lambda first: agents.get_job(selector, first=first).json())
+    job = agents.get_job(selector, reruns=reruns).json()
+    return with_all_tasks(job, lambda first: agents.get_job(selector, first=first, reruns=reruns).json())
 
 
-def fetch_all_ranks(agents: Agents, selector: int | str) -> JobDocument:
+def fetch_all_ranks(agents: Agents, selector: int | str, reruns: int | None) -> JobDocument:
     """Return a job with all of its selected tasks, including every member in an array of gangs."""
-    job = fetch_full_job(agents, selector)
+    job = fetch_full_job(agents, selector, reruns)
     if is_gang_array(job):
-        job["tasks"] = list(tasks_from(0, lambda first: agents.get_job(selector, first=first, ranks=1).json()))
+        pages = tasks_from(0, lambda first: agents.get_job(selector, first=first, ranks=1, reruns=reruns).json())
+        job["tasks"] = list(pages)
     return job
 
 

@@ -17,7 +17,9 @@ UNAVAILABLE = 503
 UNREACHABLE_S_MAX = 120.0  # how long to retry an unreachable home node when there is no timeout
 
 
-def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool = False) -> JobDocument | None:
+def wait_for(
+    agents: Agents, job_id: int, deadline: float | None, *, known: bool = False, reruns: int | None = None
+) -> JobDocument | None:
     """Wait for a job to finish and return it, or return None at the deadline.
 
     If `known` is true, the job is known to exist, and restarts of its home node are tolerated from the start. Otherwise
@@ -36,7 +38,9 @@ def wait_for(agents: Agents, job_id: int, deadline: float | None, *, known: bool
         elif needs_fallbacks:
             wait_s = min(wait_s, SHORT_WAIT_S)
         try:
-            response = agents.get_job(job_id, read_timeout_s=wait_s + READ_MARGIN_S, wait_s=round(wait_s, 3))
+            response = agents.get_job(
+                job_id, read_timeout_s=wait_s + READ_MARGIN_S, wait_s=round(wait_s, 3), reruns=reruns
+            )
             last_response_at = time.monotonic()
             job: JobDocument = response.json()
             if job["state"] in FINAL_STATES:

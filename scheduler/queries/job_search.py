@@ -218,7 +218,9 @@ class SearchResult(msgspec.Struct):
                     self._add_to_group(group, key, counts * number)
         if search.lists_steps:
             self.steps += (
-                WorkflowStep(job.id, job.owner, job.workflow, job.name, job.step_state or job.state, job.submitted_unix_s)
+                WorkflowStep(
+                    job.id, job.owner, job.workflow, job.name, job.step_state or job.state, job.submitted_unix_s
+                )
                 for job in jobs
             )
         if not search.hits_max:

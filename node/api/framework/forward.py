@@ -219,7 +219,9 @@ def get_visible_job(services: Services, caller: Principal, requested_id: int) ->
             return job
     step = next(iter(services.jobs.machine.workflow_jobs(str(requested_id))), None)
     if step is not None and (step.owner == caller.name or caller.operator):
-        raise UnknownJob(f"{requested_id} is a workflow, not a job. Run `fofoca job show {requested_id}` for its steps.")
+        raise UnknownJob(
+            f"{requested_id} is a workflow, not a job. Run `fofoca job show {requested_id}` for its steps."
+        )
     # Use the same error in both cases, so that another user's job is indistinguishable from a missing one.
     raise unknown_job(services, requested_id)
 

@@ -13,7 +13,7 @@ from fofoca.sync_manifest import manifest_digest
 from node.api.framework.request import RequestContext
 from node.api.jobs.wholes import load_selection, selected_workflow
 from node.api.schema import render
-from node.api.schema.documents import AskedDocument, JobDocument, RunDocument, StepStateDocument, TaskDocument
+from node.api.schema.documents import AskedDocument, JobDocument, JobRunDocument, StepStateDocument, TaskDocument
 from node.api.schema.syntax import format_array
 from scheduler.model.job import State
 from scheduler.queries.job_views import chosen_tasks, task_counts
@@ -41,7 +41,9 @@ async def whole_document(context: RequestContext, first: int, count: int, states
         rendered = {view.id: iter(_with_run(render.job(view).tasks, view.id)) for view in views}
         document = replace(document, tasks=[next(rendered[run_id]) for run_id in order])
     else:
-        document = render.job(machine.view(newest, chosen_tasks(newest, context.tasks, states, ranks=ranks), first, count))
+        document = render.job(
+            machine.view(newest, chosen_tasks(newest, context.tasks, states, ranks=ranks), first, count)
+        )
         if len(whole.runs) > 1:
             document = replace(document, tasks=_with_run(document.tasks, newest.id))
     job = context.job
@@ -109,9 +111,9 @@ def _workflow(context: RequestContext, workflow: int, wholes: Sequence[Whole]) -
     )
 
 
-def _runs(whole: Whole) -> list[RunDocument]:
+def _runs(whole: Whole) -> list[JobRunDocument]:
     return [
-        RunDocument(
+        JobRunDocument(
             id=run.id,
             name=run.name,
             state=run.state,

@@ -6,7 +6,6 @@ from node.api.framework.forward import at_home, home_of, issuing_home, job_id
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler
-from node.api.framework.services import Services
 from node.base.errors import HomeUnreachable, InvalidValue
 from node.driver.home_service import HomeService
 from node.security.tokens import Principal

@@ -139,7 +139,9 @@ async def show_workflow(context: RequestContext) -> WorkflowDocument:
     cluster = ClusterSearch(context, JobSearch(owner=job.owner, workflow=job.asked.workflow, lists_steps=True))
     found = await cluster.run()
     steps = {step.id: step for step in found.steps}
-    steps.setdefault(job.id, WorkflowStep(job.id, job.owner, job.asked.workflow, job.name, job.state, job.submitted_unix_s))
+    steps.setdefault(
+        job.id, WorkflowStep(job.id, job.owner, job.asked.workflow, job.name, job.state, job.submitted_unix_s)
+    )
     states = _step_states(sorted(steps.values()))
     rows = await cluster.rows(sorted(steps))
     names: dict[int, str] = {}

@@ -424,7 +424,7 @@ class QueueDocument(msgspec.Struct, frozen=True, kw_only=True):
     jobs: list[WaitingDocument]
 
 
-class RunDocument(msgspec.Struct, frozen=True, kw_only=True):
+class JobRunDocument(msgspec.Struct, frozen=True, kw_only=True):
     """One run of a job or step, with its own task counts. No later run has repeated or removed `current` of its tasks.
 
     `sync_manifest` is as in `asked`, or empty.
@@ -472,7 +472,7 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     schedule: str = ""
     full_command: tuple[str, ...] | msgspec.UnsetType = msgspec.UNSET
     own_constraints: list[str] | msgspec.UnsetType = msgspec.UNSET
-    runs: list[RunDocument] | msgspec.UnsetType = msgspec.UNSET
+    runs: list[JobRunDocument] | msgspec.UnsetType = msgspec.UNSET
     steps: list[StepStateDocument] | msgspec.UnsetType = msgspec.UNSET
 
 
