@@ -272,7 +272,7 @@ class AsyncJob:
 
     async def results(self) -> list[dict[str, Any]]:
         """See `Job.results`."""
-        return await self._run(self._operations.results(self.id))
+        return await self._run(self._operations.results(self.id, this_run=not self._reruns))
 
     async def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """See `Job.wait`."""

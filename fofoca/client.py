@@ -312,7 +312,7 @@ class Job:
 
     def results(self) -> list[dict[str, Any]]:
         """Return the rows of `fofoca job results`, which `pandas.DataFrame` accepts. An unknown value is None."""
-        return self._run(self._operations.results(self.id))
+        return self._run(self._operations.results(self.id, this_run=not self._reruns))
 
     def wait(self, timeout: float | None = None, *, check: bool = False) -> JobStatus:
         """Wait until the job has finished, and return its status.

@@ -40,7 +40,7 @@ def wait(ids: tuple[int, ...], timeout: str | None, reruns: int | None, as_json:
         finished_jobs.append(checked(job, reruns))
         for part in unsuccessful_parts(agents, job):
             print(f"fofoca: {describe_outcome(part)}", file=sys.stderr)
-        workflow = job["asked"].get("workflow")
+        workflow = job.get("asked", {}).get("workflow")
         if reruns and workflow and "steps" not in job and not workflow_id(workflow, job["id"]):
             advice = f"Its workflow has no ID of its own. List the steps with `fofoca job ls --workflow {job_id}`."
             print(f"fofoca: Job {job_id} is only one step. {advice}", file=sys.stderr)
