@@ -15,7 +15,7 @@ def fetch_full_job(agents: Agents, selector: int | str, reruns: int | None = Non
     return with_all_tasks(job, lambda first: agents.get_job(selector, first=first, reruns=reruns).json())
 
 
-def fetch_all_ranks(agents: Agents, selector: int | str, reruns: int | None) -> JobDocument:
+def fetch_all_ranks(agents: Agents, selector: int | str, reruns: int | None = None) -> JobDocument:
     """Return a job with all of its selected tasks, including every member in an array of gangs."""
     job = fetch_full_job(agents, selector, reruns)
     if is_gang_array(job):

@@ -37,7 +37,7 @@ COMMANDS: dict[str, tuple[str, str, Any]] = {
     "job 1002": ("GET", "/v1/jobs/1002", PROBLEM),
     "wait 1001": ("GET", "/v1/jobs/1001", JOB),
     "explain 1001": ("GET", "/v1/jobs/1001/explain", EXPLANATION),
-    "cancel 1001": ("DELETE", "/v1/jobs/1001", PROBLEM),
+    "cancel 1001": ("DELETE", "/v1/jobs/1001?reruns=1", PROBLEM),
     "service show web": ("GET", "/v1/services/web", SERVICE),
     "service ls": ("GET", "/v1/services", [SERVICE]),
     "schedule ls": ("GET", "/v1/schedules", [SCHEDULE]),

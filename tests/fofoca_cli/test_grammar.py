@@ -55,7 +55,7 @@ def listed(*ids, **fields):
 @pytest.fixture
 def named(agent):
     agent.prepare("GET", "/v1/version", {"user": "ana"})
-    agent.prepare("DELETE", "/v1/jobs/1002", {"state": "cancelled"})
+    agent.prepare("DELETE", "/v1/jobs/1002?reruns=1", {"state": "cancelled"})
     return agent
 
 
@@ -63,7 +63,7 @@ def named(agent):
 def test_job_is_named(fofoca, named, words):
     named.prepare("GET", "/v1/jobs", listed(1002))
     assert fofoca(*words.split()).code == 0
-    assert named.requests[-1][:2] == ("DELETE", "/v1/jobs/1002")
+    assert named.requests[-1][:2] == ("DELETE", "/v1/jobs/1002?reruns=1")
 
 
 def test_ambiguous_name_cancels_nothing(fofoca, named):

@@ -242,7 +242,7 @@ def test_explain_and_job_start_with_last_failure(fofoca: Callable[..., Any], age
 
 
 def test_cancelling_finished_job_is_reported(fofoca: Callable[..., Any], agent: Any) -> None:
-    agent.prepare("DELETE", "/v1/jobs/1", {"id": 1, "state": "cancelled"})
+    agent.prepare("DELETE", "/v1/jobs/1?reruns=1", {"id": 1, "state": "cancelled"})
     agent.prepare("POST", "/v1/job-actions", [{"job": "1", "state": "cancelled"}, {"job": "2", "state": "succeeded"}])
     assert fofoca("cancel", "1").code == 0
     result = fofoca("cancel", "1", "2")
@@ -250,7 +250,7 @@ def test_cancelling_finished_job_is_reported(fofoca: Callable[..., Any], agent: 
 
 
 def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[..., Any], agent: Any) -> None:
-    agent.prepare("DELETE", "/v1/jobs/1002", ApiProblem(404, {"detail": "no job 1002"}))
+    agent.prepare("DELETE", "/v1/jobs/1002?reruns=1", ApiProblem(404, {"detail": "no job 1002"}))
     agent.prepare("GET", "/v1/nodes", [{"name": "n1", "orphans": {}}, {"name": "n3", "orphans": {"n2": 1}}])
     agent.prepare("DELETE", "/v1/nodes/n3/tasks/1002", [{}], ApiProblem(404, {"detail": "n3 runs nothing of it"}))
     ended = fofoca("cancel", "1002")
@@ -262,7 +262,7 @@ def test_cancelling_job_with_lost_record_stops_its_orphans(fofoca: Callable[...,
 
 def test_cancelling_job_of_removed_home_stops_its_orphans_only_as_a_whole(fofoca, agent):
     for selector in ("1002", "1002.3"):
-        agent.prepare("DELETE", f"/v1/jobs/{selector}", ApiProblem(409, {"detail": "n2 was removed"}))
+        agent.prepare("DELETE", f"/v1/jobs/{selector}?reruns=1", ApiProblem(409, {"detail": "n2 was removed"}))
     agent.prepare("GET", "/v1/nodes", [{"name": "n3", "orphans": {"n2": 5}}])
     agent.prepare("DELETE", "/v1/nodes/n3/tasks/1002", [{}])
     assert "n2 was removed" in fofoca("cancel", "1002.3").err
