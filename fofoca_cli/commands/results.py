@@ -11,10 +11,11 @@ import click
 
 from fofoca.result_table import ResultPages, Row, Value
 from fofoca_cli import output
-from fofoca_cli.arguments import READ_JOB_ID
+from fofoca_cli.arguments import READ_WHOLE_ID
 from fofoca_cli.base.terminal.streams import print_file
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
+from fofoca_cli.wholes import this_run_option
 from node.base.plain_text import printable
 from scheduler.model.formatting import abbreviate_list
 lazy from sim.values import csv_text
@@ -24,14 +25,14 @@ COLUMNS_LISTED_MAX = 30
 
 
 @click.command(short_help="Print the tasks' parameters and results as a table.")
-@click.argument("job_id", type=READ_JOB_ID, metavar="ID")
+@click.argument("job_id", type=READ_WHOLE_ID, metavar="ID")
 @click.option("--sort", "column", metavar="COLUMN", help="Sort by this column. Tasks without a value come last.")
 @click.option("--descending", is_flag=True, help="With --sort, begin with the highest value.")
-@click.option("--this-run", is_flag=True, help="Show only this job, without its other runs.")
+@this_run_option
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON, with NaN and infinities as strings.")
 @connect.connection_options
-def results(job_id: int, column: str | None, descending: bool, this_run: bool, as_csv: bool, as_json: bool) -> None:
+def results(job_id: int, column: str | None, descending: bool, reruns: int | None, as_csv: bool, as_json: bool) -> None:
     """Print a row for each task of a job or workflow, with its parameters, state, run time, peak memory and results.
 
     A task reports its results as a flat JSON object, in its last line of output or in the file $FOFOCA_RESULT.
@@ -43,7 +44,7 @@ def results(job_id: int, column: str | None, descending: bool, this_run: bool, a
     agents = connect.agents()
     pages = ResultPages()
     while not pages.is_complete:
-        pages.add(agents.get_job_results(job_id, first=pages.first, this_run=int(this_run)).json())
+        pages.add(agents.get_job_results(job_id, first=pages.first, this_run=int(not reruns)).json())
     rows = pages.table()
     if column is not None and rows:
         rows = _sorted(rows, column, descending=descending)

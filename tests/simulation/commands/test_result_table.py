@@ -6,11 +6,17 @@ import json
 import math
 
 import pytest
+from msgspec import UNSET
 
 from fofoca import result_table
 from fofoca.errors import ClientError
 from node.api.jobs import job_results
 from node.containers.runtime.protocol import Exit
+from scheduler.home.job_table import JobTable
+from scheduler.home.jobs import Job
+from scheduler.model.job import ArrayRange, JobRecord, JobSpec
+from scheduler.model.resources import Resources
+from scheduler.queries.result_rows import has_expired_runs
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
 from tests.simulation.support.archives import HOST, run_jobs
@@ -121,6 +127,7 @@ def test_workflow_has_the_rows_of_its_steps_and_a_gang_has_one(shell):
         workflow = int(shell.job(jobs["many"].id)["asked"]["workflow"])
         rows = client.job(workflow).results()
         assert [row["step"] for row in jobs["many"].results()] == [7] * 60
+    assert column(shell, "step", "last") == [row["step"] for row in rows]
     by_step = {row["step"]: (row["index"], row["state"], row["result.step"], row["rank"]) for row in rows}
     assert len(rows) == 64
     assert by_step == {
@@ -129,6 +136,23 @@ def test_workflow_has_the_rows_of_its_steps_and_a_gang_has_one(shell):
         "gangs": (5, "succeeded", None, 0),
         "never": (0, "cancelled", None, None),
     }
+
+
+@with_shell
+def test_table_is_refused_during_the_upgrade(shell, monkeypatch):
+    shell.start_cluster([HostSpec()])
+    job = shell.submit(*SMALL, "--", "write", "{}")
+    monkeypatch.setattr("scheduler.model.cluster_version.ActiveVersion.allows", lambda _, since: since <= 10)
+    assert "needs cluster version 11" in shell("job", "results", job).err
+
+
+@pytest.mark.parametrize(("whole", "has_gap"), [(UNSET, True), (((1, 3),), True), (((2, 3),), False)])
+def test_expired_first_run_leaves_a_gap_unless_the_rerun_has_all_tasks(whole, has_gap):
+    spec = JobSpec(name="fit", argv=("true",), request=Resources(1, 1), array=ArrayRange(2, 3))
+    rerun = Job(JobRecord(id=5001, owner="ana", spec=spec, submitted_unix_s=1, rerun_of=1001, whole=whole), since_s=0)
+    jobs = JobTable()
+    jobs.add(rerun)
+    assert has_expired_runs(jobs, [rerun]) is has_gap
 
 
 def page(total, newest_run, *results):
