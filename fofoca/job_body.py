@@ -38,6 +38,13 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
         body = {"argv": words, "name": job_name(os.path.basename(words[0]))}
     if options.get("each_line") is not None and options.get("each_row") is not None:
         raise InvalidArgument("each_row", "...", "Use either `each_line=` or `each_row=`, not both.")
+    options, resources = job_syntax.split_row_resources(options)
+    for keyword in ("each_row", "each_line"):
+        body |= _fields_of(keyword, options.pop(keyword, None))
+    if "rows" in body:
+        job_syntax.check_placeholders(options, body["rows"]["columns"])
+    if resources:
+        body["rows"]["resources"] = resources
     for keyword, value in _with_gpus(options).items():
         if keyword != "fields":
             body = merged(body, _fields_of(keyword, value))

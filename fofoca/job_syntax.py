@@ -1,7 +1,7 @@
 """Parse dependencies, resource counts, signals and mail types, using Slurm's notation where it exists."""
 
 import re
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
 from fofoca import local_system
@@ -19,6 +19,7 @@ DEPENDENCY_EXPECTED = (
 )
 _TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 SELF = "self"
+ROW_RESOURCES = ("cpu", "memory", "gpus", "time")
 WARN_DEFAULT = "60s"
 SIGNAL_NAMES = {
     "1": "HUP", "2": "INT", "3": "QUIT", "6": "ABRT", "9": "KILL", "10": "USR1", "12": "USR2", "14": "ALRM",
@@ -149,6 +150,34 @@ def with_gpus(gpus: str, extra: Sequence[str]) -> tuple[str, ...]:
     if any(resource.partition(":")[0] == "gpu" for resource in extra):
         raise InvalidArgument("gpus", gpus, "Use either --gpus or --extra gpu:N, not both.")
     return (*extra, f"gpu:{gpus}")
+
+
+def split_row_resources(options: Mapping[str, Any]) -> tuple[dict[str, Any], dict[str, str]]:
+    """Return the options without those that each row sets, as in `--memory {mem}`, and then these."""
+    resources = {name: text for name in ROW_RESOURCES if isinstance(text := options.get(name), str) and "{" in text}
+    if options.get("each_row") is None and options.get("each_line") is None:
+        for name, text in resources.items():
+            raise InvalidArgument(name, text, "A placeholder needs a table from --each-row or --each-line.")
+    return {**options, **dict.fromkeys(resources)}, resources
+
+
+def check_placeholders(options: Mapping[str, Any], columns: Iterable[str]) -> None:
+    """Raise InvalidArgument for an option with a column's placeholder, which nothing would fill in."""
+    placeholders = [f"{{{column}}}" for column in columns]
+    if len(placeholders) == 1:
+        placeholders.append("{}")
+    for name, given in options.items():
+        if name in ("command", "each_row", "each_line", "fields", "secret", "config"):
+            continue
+        if isinstance(given, Mapping):
+            given = list(given.values())
+        for value in map(str, given if isinstance(given, list | tuple) else (given,)):
+            if any(placeholder in value for placeholder in placeholders):
+                expected = (
+                    "Placeholders work only in the command, --cpu, --memory, --gpus and --time. "
+                    "A task also has each value in the variable FOFOCA_ROW_COLUMN."
+                )
+                raise InvalidArgument(name, value, expected)
 
 
 def apply_implied_options(body: dict[str, Any]) -> None:

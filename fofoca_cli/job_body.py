@@ -24,7 +24,7 @@ from fofoca_cli.options.job import DASHES, command_line_rows, parameter
 from fofoca_cli.support import connect
 from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import ApiProblem, InvalidValue
-from node.base.notation.job_syntax import resolve_shorthands, with_gpus
+from node.base.notation.job_syntax import resolve_shorthands, split_row_resources, with_gpus
 from scheduler.model.job_name import job_name
 from scheduler.model.option_row import SAME_OPTION, Option
 from scheduler.model.options import OPTIONS
@@ -238,13 +238,16 @@ def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]
     for name, value in typed.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     if "rows" in body:
-        body["rows"]["columns"] = spelled_as_in((*arguments, body["script"]["text"]), body["rows"]["columns"])
+        _spell_columns(body["rows"], (*arguments, body["script"]["text"]))
     return body
 
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
     """Return the request body. Options that are not set are omitted, so that the node's defaults apply."""
+    options, resources = split_row_resources(options)
     body = fields_of(_with_gpus(options), OPTIONS)
+    if resources and "rows" in body:
+        body["rows"]["resources"] = resources
     if variables := environment.variables(options.get("env_file") or (), options.get("env") or ()):
         body["env"] = variables
     if command:
@@ -317,10 +320,14 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
     if "rows" in body:
-        body["rows"]["columns"] = spelled_as_in(body.get("argv") or body.get("arguments", ()), body["rows"]["columns"])
+        _spell_columns(body["rows"], body.get("argv") or body.get("arguments", ()))
         check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
         body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}
+
+
+def _spell_columns(rows: dict[str, Any], words: Iterable[str]) -> None:
+    rows["columns"] = spelled_as_in((*words, *rows.get("resources", {}).values()), rows["columns"])
 
 
 def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:

@@ -14,7 +14,7 @@ from scheduler.core.timers import Timers
 from scheduler.executor.executor import Executor
 from scheduler.home.explain import Explanation, explain, explain_from_ledger
 from scheduler.home.home import Home
-from scheduler.home.partition_reasons import with_other_partitions
+from scheduler.home.partition_reasons import with_other_partitions, with_other_sizes
 from scheduler.model.cluster_version import CURRENT, ActiveVersion
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.encoding import Encoder
@@ -114,13 +114,14 @@ class Components:
         if leader.leading:
             position = leader.position(job_id)
             waiting = leader.waitlist.waiting
+        first = job.of_first_size()
         if job.waiting:
-            reserved = policy.reservations.reserved_nodes(job.spec, min(now, policy.wall.now))
+            reserved = policy.reservations.reserved_nodes(first.spec, min(now, policy.wall.now))
         else:
             reserved = NO_RESERVED_NODES
         try:
             explanation = explain(
-                job,
+                first,
                 self.diagnoses,
                 position,
                 waiting=waiting,
@@ -130,6 +131,7 @@ class Components:
                 reserved=reserved,
             )
             explanation = with_other_partitions(explanation, job, policy, self.diagnoses)
+            explanation = with_other_sizes(explanation, job, policy, self.diagnoses)
         except Exception as bug:  # noqa: BLE001 (views and controllers must continue without the explanation)
             self.on_unexplained(job_id, bug)
             return Explanation(job_id, job.state, UNEXPLAINED, job.waiting, nodes=0, fitting=0)

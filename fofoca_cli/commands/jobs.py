@@ -473,6 +473,8 @@ def describe_size(request: AskedDocument) -> str:
     if gang is None:
         ceiling = _amounts({"memory_bytes": request.get("retry_memory_bytes", 0)})
         growth = f", and up to {ceiling} if it runs out of memory" if ceiling else ""
+        if own := " ".join(f"--{name} {text}" for name, text in request.get("row_resources", {}).items()):
+            return f"Each row sets {printable(own)}. The smallest requests {_amounts(request)}{growth}"
         return f"Each task requests {_amounts(request)}{growth}"
     nodes = gang.get("nodes", 1)
     node_range = _counted(nodes, "node")

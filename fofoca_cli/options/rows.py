@@ -10,6 +10,8 @@ from math import isclose
 from pathlib import Path
 from typing import Any
 
+from fofoca.errors import InvalidArgument
+from fofoca.job_syntax import check_placeholders
 from fofoca.warning_kinds import as_advice
 from fofoca_cli.options.user_files import decode_user_file
 from fofoca_cli.support.exit_codes import CommandError
@@ -210,24 +212,19 @@ def spelled_as_in(command: Iterable[str], columns: Sequence[str]) -> list[str]:
     ]
 
 
-def check_options(options: Mapping[str, Any], columns: Iterable[str], command: str) -> None:
+def check_options(options: Mapping[str, Any], columns: Sequence[str], command: str) -> None:
     """Raise InvalidValue for options that conflict with a table, or whose placeholders nothing would fill in."""
     if options.get("each_line") and options.get("each_row"):
         raise InvalidValue("each-row", options["each_row"], "Use either --each-line or --each-row.")
-    variables = {f"{{{column}}}": variable_name(column) for column in columns}
-    if len(variables) == 1:
-        (named,) = variables
-        variables["{}"] = variables[named]
-        if options.get("each_row") and "{}" in command and named not in command:
-            raise InvalidValue(
-                "each-row",
-                options["each_row"],
-                f"Its first line, {named[1:-1]}, is the column's name and would get no task. If it is an entry, use "
-                f"--each-line. Otherwise write {named} instead of {{}}.",
-            )
-    for name, given in options.items():
-        for value in given if isinstance(given, tuple) and name != "command" else (given,):
-            for placeholder, variable in variables.items():
-                if isinstance(value, str) and placeholder in value:
-                    expected = f"Placeholders work only in the command. A task also has the value in ${variable}."
-                    raise InvalidValue(name.replace("_", "-"), value, expected)
+    named = f"{{{columns[0]}}}"
+    if len(columns) == 1 and options.get("each_row") and "{}" in command and named not in command:
+        raise InvalidValue(
+            "each-row",
+            options["each_row"],
+            f"Its first line, {columns[0]}, is the column's name and would get no task. If it is an entry, use "
+            f"--each-line. Otherwise write {named} instead of {{}}.",
+        )
+    try:
+        check_placeholders(options, columns)
+    except InvalidArgument as error:
+        raise InvalidValue(error.field.replace("_", "-"), error.value, error.expected) from None

@@ -5,6 +5,7 @@ never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 """
 
 from collections.abc import Iterator, Sequence
+from typing import cast
 
 from fofoca.documents import (
     GrantDocument,
@@ -50,7 +51,10 @@ def _rows(job: ListedJob) -> Iterator[JobRow]:
         return
     _, percent, at_once = job["asked"]["array"].partition("%")
     untried = job.get("untried") or {}
-    if "waiting" in untried:
+    for size in job.get("untried_sizes", ()):
+        task = cast("PartialTaskDocument", {name: value for name, value in size.items() if name != "tasks"})
+        yield from (row.replace(task=task) for row in _untried_rows(job, size["tasks"], percent + at_once, held=False))
+    if "waiting" in untried and "untried_sizes" not in job:
         yield from _untried_rows(job, untried["waiting"], percent + at_once, held=False)
     if "held" in untried:
         for indices in _split_by_holder(untried["held"], job.get("operator_holds", "")):

@@ -19,6 +19,10 @@ def describe_outcome(job: JobDocument) -> str:
     unsuccessful_count = reported_count or len(unsuccessful)
     if unsuccessful_count > len(parts):
         parts.append(f"and {unsuccessful_count - len(parts)} more")
+    counts = job.get("counts", {})
+    failures_max = job.get("asked", {}).get("max_failures", 0)
+    if counts.get("cancelled") and 0 < failures_max <= counts.get("failed", 0) + counts.get("lost", 0):
+        parts.append(f"--max-failures {failures_max} cancelled the tasks that had not started")
     details = ": " + "; ".join(parts) if parts else ""
     return f"job {job['id']} ({job['name']}) {job['state']}" + details
 
@@ -30,7 +34,9 @@ def memory_advice(job: JobDocument) -> list[str]:
         return []
     request = job["asked"]
     granted = (grant["memory_bytes"] for task in job.get("tasks", ()) for grant in task.get("grants", ()))
-    size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0), *granted)
+    results = (task["result"] for task in job.get("tasks", ()) if task["state"] == "failed")
+    of_rows = (result.get("asked", {}).get("memory_bytes", 0) for result in results if result)
+    size_bytes = max(request.get("memory_bytes", 0), request.get("retry_memory_bytes", 0), *granted, *of_rows)
     rerun = f"fofoca job rerun {job['id']} --failed --memory {format_size(2 * size_bytes)}"
     if request.get("whole_node") or request.get("nodes"):
         return [f"To give it more memory, run `{rerun}`."]

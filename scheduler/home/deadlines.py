@@ -15,7 +15,7 @@ from scheduler.home.jobs import Job
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.formatting import format_duration
 from scheduler.model.job import JobKind, JobSpec, PendingReason
-from scheduler.model.ranges import Ranges, subtract_ranges, union_ranges
+from scheduler.model.ranges import Ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
 
 TOO_LATE = PendingReason("begin", MISSED_DEADLINE, DEADLINE_CODE)
@@ -64,9 +64,7 @@ def overdue_positions(job: Job) -> Ranges | None:
         return ()
     if job.spec.gang is not None and job.spec.array is None:  # Its other members are being stopped for a restart.
         return None
-    positions = (job.indices.index(job.spec.element_of(index)) for index in job.live)
-    live = union_ranges((position, position) for position in positions)
-    return subtract_ranges(((0, len(job.indices) - 1),), live) or None
+    return job.positions_not_live or None
 
 
 def shorten_time_limit(fx: Effects, job: Job, index: int, unix_s: float) -> None:

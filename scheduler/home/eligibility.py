@@ -46,6 +46,7 @@ from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobSpec, OnLost, PendingReason
 from scheduler.model.messages import SingletonQuery, SingletonResponse, WatchedJobStatus
 from scheduler.model.ranges import Ranges, intersect_ranges, positions_in
+from scheduler.model.row_sizes import row_specs
 from scheduler.model.spec.queueing import Dependency, Unmet
 from scheduler.model.timeline import timeline_of
 from scheduler.settings.job_policy import OWNER_SUSPENDED
@@ -318,12 +319,21 @@ class Eligibility(Component):
         for reason, recheck_s in self._job_policy.pending_reasons(job.spec, fx.now):
             self._recheck_times.append(recheck_s)
             yield reason
-        yield from self._job_policy.limit_reasons(job.record.owner, job.planning_spec, job.exclusive_demand.total)
+        yield from self._limit_reasons(job)
         yield from budget_limits.pending_reasons(self._job_policy, job)
         if queueing.singleton:
             yield from self.singletons.pending_reasons(job)
         if queueing.after:
             yield from self._dependency_reasons(fx, job)
+
+    def _limit_reasons(self, job: Job) -> Iterable[PendingReason]:
+        """Return the limits that block a whole job. Those that block only some sizes of rows become its `oversized`."""
+        owner = job.record.owner
+        if job.row_sizes is None:
+            return self._job_policy.limit_reasons(owner, job.planning_spec, job.exclusive_demand.total)
+        by_size = (tuple(self._job_policy.limit_reasons(owner, spec, None)) for spec in row_specs(job.spec).values())
+        job.oversized = {number: reasons for number, reasons in enumerate(by_size) if reasons}
+        return ()
 
     def _deadline_reasons(self, fx: Effects, job: Job) -> Iterator[PendingReason]:
         if not job.spec.queueing.deadline_unix_s:

@@ -273,6 +273,8 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     if job.held_waiting == job.waiting:
         text = f"the tasks are held individually (run `fofoca job release {job.id}` to release them)"
         return (PendingReason("hold", text),)
+    if job.oversized and job.waiting_sizes and not job.placeable_sizes:
+        return job.oversized[next(iter(job.waiting_sizes)).number]
     throttle = job.spec.array.throttle if job.spec.array else 0
     if throttle and job.slots >= throttle:
         noun = "tasks" if throttle > 1 else "task"
@@ -438,7 +440,9 @@ def _placed(job: Job, index: int) -> PlacedTask:
 def _describe_placement(job: Job, view: ClusterView, describe_unavailable: Callable[[str], str]) -> str:
     """Describe where the tasks of a fully placed job are, and which of those nodes are not responding."""
     if job.finished:
-        return f"the job has finished: {job.state.value}{_describe_first_failure(job)}"
+        is_stopped = job.has_too_many_failures and job.record.why_cancelled
+        stop = f"; its remaining tasks were {job.record.why_cancelled}" if is_stopped else ""
+        return f"the job has finished: {job.state.value}{_describe_first_failure(job)}{stop}"
     live = [job.tasks[index] for index in job.live]
     nodes = sorted({task.node for task in live})
     if not nodes:

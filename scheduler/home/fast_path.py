@@ -106,8 +106,8 @@ class FastPath(HomeComponent):
             self._task_actions.request_attempt(fx, job, node, f"placed on {node} by its home node")
 
     def _directly_placeable(self, job: Job) -> int:
-        """Return how many tasks the home may place itself. Only the leader has the usage of quotas."""
-        if job.placeable and not job.has_raised_retry and not self._quotas.demands(job):
+        """Return how many tasks the home may place itself. Only the leader orders sizes and has the quotas."""
+        if job.placeable and job.row_sizes is None and not job.has_raised_retry and not self._quotas.demands(job):
             return job.placeable
         return 0
 

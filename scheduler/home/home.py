@@ -413,7 +413,8 @@ class Home(Component):
         """Cancel all or some of a job's unfinished tasks. Tasks that were never attempted need no individual work."""
         job = self.job(event.job_id)
         chosen = job.select_positions(event.tasks)
-        check_range_count(union_ranges(job.record.cancelled_tasks, chosen))
+        if chosen:
+            check_range_count(union_ranges(job.record.cancelled_tasks, chosen))
         self._cancel(fx, job, "cancelled", chosen, event.by)
 
     def on_withdraw_jobs(self, fx: Effects, event: WithdrawJobs) -> None:
@@ -447,10 +448,13 @@ class Home(Component):
             self._task_actions.advance(fx, job, index, Transition.CANCEL, reason=reason)
 
     def _cancel_impossible(self, fx: Effects) -> None:
-        """Cancel the jobs and tasks whose deadlines or dependencies can never be met."""
+        """Cancel the jobs and tasks whose deadlines or dependencies can never be met, or follow too many failures."""
         for job in filter(None, map(self._jobs.get, list(self._changed))):
             if job.pending_reasons and (overdue := deadlines.overdue_positions(job)) is not None:
                 self._cancel(fx, job, MISSED_DEADLINE, overdue)
+            # Ranges are recalled first, because only their nodes know which of their tasks have started.
+            if job.has_too_many_failures and job.waiting and not job.ranges and (rest := job.positions_not_live):
+                self._cancel(fx, job, f"cancelled by --max-failures {job.spec.max_failures}", rest)
         for job, reason, positions in self.eligibility.pop_cancellations():
             self._cancel(fx, job, reason, positions, unmet=True)
 

@@ -8,6 +8,7 @@ No event for one task iterates over all tasks of the job.
 import heapq
 from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from copy import copy
 from dataclasses import dataclass, field
 from math import inf
 
@@ -19,9 +20,9 @@ from scheduler.home.eligible_times import EligibleTimes
 from scheduler.home.failure_streaks import FailureStreaks, Streak, UnfitNode
 from scheduler.home.gang_phases import GangBarrier, GangPhases
 from scheduler.home.lifecycle import FINAL, LIVE, Phase, phase_of, state_of
-from scheduler.home.queue_status import QueueStatus
+from scheduler.home.queue_status import QueueStatus, TaskSize
 from scheduler.home.task_records import PACKED_TASKS_MIN, PackedRecords
-from scheduler.home.untried import UntriedTasks
+from scheduler.home.untried import UntriedRows, UntriedTasks
 from scheduler.model.allocated import member_spec, task_request, task_spec
 from scheduler.model.array_rows import with_own_row
 from scheduler.model.condition import NO_CONDITION, Condition
@@ -40,7 +41,9 @@ from scheduler.model.ranges import (
 )
 from scheduler.model.resize import resized
 from scheduler.model.resources import Resources
+from scheduler.model.row_sizes import with_row_size
 from scheduler.model.shape import Layout
+from scheduler.model.spec.rows import RowSizes
 from scheduler.model.task import AllocationId, Endpoint, Failure, Resize, Result, TaskRecord
 from scheduler.model.task_range import RangeId
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
@@ -137,6 +140,10 @@ class Job:
     size_bytes: int = 0
     """The approximate amount of data that the submission added to the home."""
     eligible_times: EligibleTimes | None = None
+    row_sizes: RowSizes | None = field(init=False)
+    """`JobSpec.row_sizes`, which the result of `of_size` keeps too."""
+    oversized: dict[int, tuple[PendingReason, ...]] | None = None
+    """The limits that keep some sizes of rows from starting, by the number of the size."""
     _failures: int = 0
     indices: Sequence[int] = field(init=False)
     _counts: Counter[Phase] = field(default_factory=Counter)
@@ -153,7 +160,12 @@ class Job:
             self.failed_dependencies = dict.fromkeys(self.record.failed_dependencies)
         self.indices = self.spec.indices()
         self.gangs = GangPhases() if self.spec.has_layouts else None
-        self._untried = UntriedTasks(len(self.indices), locked=self.waits_per_task)
+        self.row_sizes = sizes = self.spec.row_sizes
+        if sizes is None:
+            self._untried = UntriedTasks(len(self.indices), locked=self.waits_per_task)
+        else:
+            numbers = bytes(sizes.numbers[index - 1] for index in self.indices)
+            self._untried = UntriedRows(numbers, locked=self.waits_per_task)
         if len(self.indices) >= PACKED_TASKS_MIN:
             self.tasks = PackedRecords(self.indices)
 
@@ -217,20 +229,64 @@ class Job:
     def next_spec(self) -> JobSpec:
         """The `planning_spec` with the memory of the next task to be placed."""
         spec = self.planning_spec
-        return self.with_task_memory(spec, self._retries[0]) if self.has_raised_retry else spec
+        return self.with_task_size(spec, self._retries[0]) if self.has_raised_retry else spec
 
     @property
     def has_raised_retry(self) -> bool:
         """Whether the next task to be placed needs more memory than the job requests."""
-        return bool(self._retries and self.record.spec.retry_memory_bytes) and self.has_raised_memory(self._retries[0])
+        may_be_raised = self._retries and self.record.spec.retry_memory_bytes and self.row_sizes is None
+        return bool(may_be_raised) and self.has_raised_memory(self._retries[0])
 
     def has_raised_memory(self, index: int) -> bool:
         return self.task(index).memory_bytes > self.spec.request.memory_bytes
 
-    def with_task_memory(self, spec: JobSpec, index: int) -> JobSpec:
-        """Return one of the job's specs with the memory that a task has reached by running out of it."""
-        memory_bytes = self.task(index).memory_bytes
+    def with_task_size(self, spec: JobSpec, index: int) -> JobSpec:
+        """Return one of the job's specs with a task's row size, and the memory that it has reached by running out."""
+        return self._with_size(spec, self._size_of(index))
+
+    def _size_of(self, index: int) -> TaskSize:
+        return TaskSize(self.row_sizes.numbers[index - 1] if self.row_sizes else 0, self.task(index).memory_bytes)
+
+    def _with_size(self, spec: JobSpec, task_size: TaskSize) -> JobSpec:
+        number, memory_bytes = task_size
+        if self.row_sizes is not None:
+            spec = with_row_size(spec, self.row_sizes.sizes[number])
         return resized(spec, memory_bytes=memory_bytes) if memory_bytes > spec.request.memory_bytes else spec
+
+    def direct(self, task_size: TaskSize | None) -> None:
+        """Offer only the tasks of one size for placement, or with None all of them again."""
+        self.queue_status.directed_size = task_size
+        self.queue_status.directed_spec = task_size and self._with_size(self.spec, task_size)
+
+    def of_size(self, task_size: TaskSize) -> Job:
+        """Return a read-only copy of a sweep, as if all its waiting rows had one of its sizes."""
+        job = copy(self)
+        job.queue_status = copy(self.queue_status)
+        job.direct(task_size)
+        job.record = msgspec.structs.replace(self.record, spec=job.starting_spec)
+        job.pending_reasons += (self.oversized or {}).get(task_size.number, ())
+        return job
+
+    def of_first_size(self) -> Job:
+        """Return `of_size` for the rows that are next, or the job itself if no rows with their own size are ready."""
+        return next(map(self.of_size, self.waiting_sizes), self)
+
+    @property
+    def waiting_sizes(self) -> dict[TaskSize, int]:
+        """The number of ready rows of each size, if the job has `row_sizes`. Retries and earlier rows come first."""
+        rows = self._untried
+        if not isinstance(rows, UntriedRows):
+            return {}
+        counts = Counter(map(self._size_of, sorted(self._retries)))
+        for number in rows.open_sizes():
+            counts[TaskSize(number)] += rows.counts[number]
+        return counts
+
+    @property
+    def placeable_sizes(self) -> dict[TaskSize, int]:
+        """The `waiting_sizes` that are within the limits on a single job."""
+        oversized = self.oversized or ()
+        return {each: count for each, count in self.waiting_sizes.items() if each.number not in oversized}
 
     @property
     def starting_spec(self) -> JobSpec:
@@ -262,6 +318,9 @@ class Job:
         record = self.task(index)
         terms = record.terms_of(attempt) if attempt and record.memory_bytes else record.terms
         return task_request(with_terms(self.spec, terms), index, layout)
+
+    def range_spec(self, bound: BoundRange) -> JobSpec:
+        return with_terms(self.spec, bound.terms)
 
     def spec_for_node(self, index: int, spec: JobSpec) -> JobSpec:
         """Return the job's current or updated spec as it applies to a live task."""
@@ -490,15 +549,25 @@ class Job:
 
         This excludes tasks that are held, wait for a dependency, or are already assigned to a node in a task range.
         """
-        return self._untried.open_count
+        directed = self.queue_status.directed_size
+        if directed is None or not isinstance(self._untried, UntriedRows):
+            return self._untried.open_count
+        return 0 if directed.raised_memory_bytes else self._untried.counts[directed.number]
+
+    @property
+    def _offered_retries(self) -> list[int]:
+        directed = self.queue_status.directed_size
+        if directed is None:
+            return self._retries
+        return sorted(index for index in self._retries if self._size_of(index) == directed)
 
     @property
     def has_retries(self) -> bool:
-        return bool(self._retries)
+        return bool(self._offered_retries)
 
     def next_retries(self, count: int) -> list[TaskRecord]:
         """Return the records of up to `count` tasks that are ready for a retry, starting with the next one."""
-        return [self.task(index) for index in self._retries[:count]]
+        return [self.task(index) for index in self._offered_retries[:count]]
 
     def resend_to_leader(self) -> None:
         """Force a new report to the queue leader, because the job's constraints have changed."""
@@ -508,16 +577,28 @@ class Job:
     def placeable(self) -> int:
         """The number of tasks that the job's own rules allow to be placed now. A complete waiting gang counts as 1."""
         record = self.record
-        if record.cancelled or self.pending_reasons:
-            return 0
-        pending = self._untried.open_count + len(self._retries)
         spec = record.spec
+        if record.cancelled or self.pending_reasons or (spec.max_failures and self.has_too_many_failures):
+            return 0
+        if self.oversized and self.queue_status.directed_size is None:
+            pending = sum(self.placeable_sizes.values())
+        else:
+            pending = self.open_count + len(self._offered_retries)
         if spec.gang is not None and self.gangs is None:
             return 1 if pending == spec.gang.size else 0
-        if spec.retry_memory_bytes and self._retries:
+        if spec.retry_memory_bytes and self._retries and self.row_sizes is None:
             pending = 1  # The queue leader places tasks of one size, and each retry can have another.
         throttle = spec.array.throttle if spec.array else 0
         return min(pending, max(0, throttle - self.slots)) if throttle else pending
+
+    @property
+    def has_too_many_failures(self) -> bool:
+        return 0 < self.spec.max_failures <= self._counts[Phase.FAILED] + self._counts[Phase.LOST]
+
+    @property
+    def positions_not_live(self) -> Ranges:
+        live = self._positions_of({self.spec.element_of(index) for index in self.live})
+        return subtract_ranges(((0, len(self.indices) - 1),), live)
 
     @property
     def waiting(self) -> int:
@@ -595,15 +676,22 @@ class Job:
 
     def next_index(self) -> int:
         """Remove and return the index of the next task to attempt. Retries come before unattempted tasks."""
-        if self._retries:
-            return heapq.heappop(self._retries)
-        return self.indices[self._untried.take()]
+        if self.queue_status.directed_size is None:
+            return heapq.heappop(self._retries) if self._retries else self.indices[self._untried.take()]
+        for index in self._offered_retries:
+            self.remove_retry(index)
+            return index
+        ((position, _),) = self.take_open(1)
+        return self.indices[position]
 
     def take_open(self, count: int) -> Ranges:
         """Remove and return the positions of the first `count` tasks that are ready for a first attempt.
 
         The caller assigns them to a node as a task range.
         """
+        directed = self.queue_status.directed_size
+        if directed is not None and isinstance(self._untried, UntriedRows):
+            return self._untried.take_of_size(directed.number, count)
         return self._untried.take_many(count)
 
     def return_unstarted(self, indices: Iterable[int]) -> None:

@@ -36,11 +36,14 @@ from scheduler.placement.cluster_view import claim_key
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import requirements
 from scheduler.settings.associations import charged_account
+from scheduler.settings.job_limits import exceeded_quotas
 from scheduler.settings.quotas import quota_demands
 from scheduler.settings.shared import Component, Shared
 
 LAST_VERSION = 1 << 62
 """The version with which an unknown job is withdrawn. It is higher than that of any earlier report."""
+QUEUED_SIZES_MAX = 16
+"""How many sizes of a sweep wait at the leader at once. Each one adds to the cost of every report."""
 
 Request = tuple[Resources, tuple[Constraint, ...]]
 
@@ -86,6 +89,7 @@ class QueueClient(Component):
         if (
             _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
             or wanted != job.queue_status.wanted
+            or (wanted and job.row_sizes is not None and job.placeable_sizes != job.queue_status.sizes)
             or (wanted and has_choice(self._job_policy, job) != (job.id in self._movable))
         ):
             self._send(job)
@@ -154,11 +158,7 @@ class QueueClient(Component):
         outdated = isinstance(directive, PlaceGang) != (job.spec.gang is not None)  # The job was updated since.
         outdated |= job.queue_status.resize_version > 0  # The leader may have checked the quotas for another size.
         outdated |= _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
-        spec = self._spec_in(job, directive.partition)
-        outdated |= spec is None or not self._may_get_nodes(job, spec, directive)
-        count = 0 if outdated else min(directive.count, job.placeable)
-        if count and spec is not None and not self._select_partition(fx, job, spec, directive):
-            count = 0
+        count = 0 if outdated else self._follow(fx, job, directive)
         if count < directive.count:
             # The leader's state of the job is stale and no update is in flight, so report the job again.
             self.decline(fx, leader, directive, directive.count - count)
@@ -167,6 +167,20 @@ class QueueClient(Component):
         for node in directive.nodes:
             self._view.release(claim_key(directive.epoch, directive.directive_id, node))
         return count
+
+    def _follow(self, fx: Effects, job: Job, directive: PlaceTasks | PlaceGang) -> int:
+        """Adopt the partition or the size that the leader has chosen, and return how many tasks may start with it."""
+        if job.row_sizes is not None:
+            sizes = {each.label: each for each in job.placeable_sizes}
+            if directive.partition not in sizes or not job.placeable:
+                return 0
+            job.direct(sizes[directive.partition])
+            return min(directive.count, job.placeable)
+        spec = self._spec_in(job, directive.partition)
+        if spec is None or not job.placeable or not self._may_get_nodes(job, spec, directive):
+            return 0
+        count = min(directive.count, job.placeable)
+        return count if self._select_partition(fx, job, spec, directive) else 0
 
     def _spec_in(self, job: Job, partition: str) -> JobSpec | None:
         """Return a job's spec in the partition that the leader has chosen, or None if it may no longer start there."""
@@ -201,7 +215,7 @@ class QueueClient(Component):
 
         The acknowledgement is a report of how many of the job's tasks still wait.
         """
-        job.queue_status.directed_spec = None
+        job.direct(None)
         self._send(job)
 
     def on_pending_job_status(self, fx: Effects, leader: str, status: PendingJobStatus) -> None:
@@ -283,8 +297,8 @@ class QueueClient(Component):
             return {}
         policy = self._job_policy
         return {
-            spec.queueing.partition: deferred_until_unix_s(spec, policy, self._view, now)
-            for spec in (job.planning_spec, *other_specs(policy, job).values())
+            _label(choice, spec): deferred_until_unix_s(spec, policy, self._view, now)
+            for choice, spec in self._choices(job)
             if policy.reservations.conflicting(spec, now)
         }
 
@@ -295,7 +309,7 @@ class QueueClient(Component):
             self._near_reservations.pop(job.id, None)
 
     def _not_before_unix_s(self, job: Job, spec: JobSpec) -> float:
-        return self._near_reservations.get(job.id, {}).get(spec.queueing.partition, 0.0)
+        return self._near_reservations.get(job.id, {}).get(_label(job, spec), 0.0)
 
     def _constraints(self, job: Job, spec: JobSpec, now: float) -> tuple[Constraint, ...]:
         """Return a job's constraints at the first time at which it may start."""
@@ -306,9 +320,28 @@ class QueueClient(Component):
 
     # --- Helpers
 
+    def _choices(self, job: Job) -> list[tuple[Job, JobSpec]]:
+        """Return the job and its spec for each partition or size in which it waits."""
+        if not job.queue_status.sizes:
+            return [(job, spec) for spec in (job.next_spec, *other_specs(self._job_policy, job).values())]
+        choices = []
+        startable = 0
+        for sized in map(job.of_size, job.queue_status.sizes):
+            choices.append((sized, sized.spec))
+            startable += self._could_start(sized)  # Rows that wait for the cluster to change must not hide others.
+            if startable == QUEUED_SIZES_MAX:
+                break
+        return choices
+
+    def _could_start(self, job: Job) -> bool:
+        is_too_large = any(exceeded_quotas(self._settings, job.record.owner, job.spec, None))
+        return not is_too_large and self._view.is_feasible(job.spec.request, requirements(job.spec))
+
     def _send(self, job: Job) -> None:
         job.queue_status.version += 1
         job.queue_status.wanted = job.placeable
+        if job.row_sizes is not None:
+            job.queue_status.sizes = job.placeable_sizes
         if (memory_bytes := _raised_memory_bytes(job)) != job.queue_status.raised_memory_bytes:
             job.queue_status.raised_memory_bytes = memory_bytes
             job.queue_status.resize_version = job.queue_status.version
@@ -347,11 +380,10 @@ class QueueClient(Component):
                 self._pending_jobs.acknowledge(leader, job_id)
                 continue
             queue_status = job.queue_status
-            spec = job.next_spec
-            demands = self._quotas.demands(job)
             self._record_deferrals(job, fx.now)
-            alternative_specs = other_specs(self._job_policy, job).values()
-            options = tuple(self._option(fx, job, alternative) for alternative in alternative_specs)
+            (job, spec), *alternatives = self._choices(job)
+            demands = self._quotas.demands(job)
+            options = tuple(self._option(fx, *alternative) for alternative in alternatives)
             for draws in (demands, *(option.draws for option in options)):
                 self._quotas.send_now(fx, leader, draws)
             item = PendingJob(
@@ -379,10 +411,11 @@ class QueueClient(Component):
                 tags=tags_in_flight(job_id, spec),
                 worker_pool=spec.queueing.worker_pool,
                 victims=self._job_policy.victims(spec),
-                partition=spec.queueing.partition if spec.queueing.partitions else "",
+                partition=_label(job, spec) if spec.queueing.partitions or queue_status.sizes else "",
                 other_partitions=options,
                 not_before_unix_s=self._not_before_unix_s(job, spec),
                 in_reservation=bool(spec.queueing.reservation),
+                size_counts=tuple(queue_status.sizes.values())[: 1 + len(options)] if queue_status.sizes else (),
             )
             fx.send(leader, item)
 
@@ -393,7 +426,7 @@ class QueueClient(Component):
         in_partition = copy(job)
         in_partition.exclusive_demand = demand
         return PartitionOption(
-            partition=spec.queueing.partition,
+            partition=_label(job, spec),
             priority=policy.priority(spec),
             request=spec.request,
             constraints=self._constraints(in_partition, spec, fx.now),
@@ -403,6 +436,12 @@ class QueueClient(Component):
             tier=policy.tier(spec),
             not_before_unix_s=self._not_before_unix_s(job, spec),
         )
+
+
+def _label(job: Job, spec: JobSpec) -> str:
+    """Return the name by which the leader selects one of `_choices`."""
+    size = job.queue_status.directed_size
+    return spec.queueing.partition if size is None else size.label
 
 
 def _raised_memory_bytes(job: Job) -> int:

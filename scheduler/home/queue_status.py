@@ -1,10 +1,23 @@
 """The state of the exchange between a job's home and the queue leader."""
 
 from math import inf
+from typing import NamedTuple
 
 import msgspec
 
 from scheduler.model.job import JobSpec
+
+
+class TaskSize(NamedTuple):
+    """Identifies the tasks that have the same resources in a sweep with `JobSpec.row_sizes`."""
+
+    number: int
+    raised_memory_bytes: int = 0
+
+    @property
+    def label(self) -> str:
+        """The name under which the tasks wait at the queue leader, which treats each size like a partition."""
+        return f"{self.number}/{self.raised_memory_bytes}"
 
 
 class QueueStatus(msgspec.Struct, gc=False):
@@ -24,7 +37,11 @@ class QueueStatus(msgspec.Struct, gc=False):
     is_uncontested: bool = False
     is_head: bool = False
     directed_spec: JobSpec | None = None
-    """An array's spec in the partition of the directive that is being executed."""
+    """An array's spec in the partition or the size of the directive that is being executed."""
+    directed_size: TaskSize | None = None
+    """While this is set, the job offers only tasks of this size for placement."""
+    sizes: dict[TaskSize, int] | None = None
+    """The `Job.placeable_sizes` of the latest report."""
     raised_memory_bytes: int = 0
     """The memory in the latest report if it was that of a retry with more memory, or else 0."""
     resize_version: int = 0

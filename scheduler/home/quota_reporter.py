@@ -427,7 +427,7 @@ def _usage_groups(job: Job) -> Iterator[_UsageGroup]:
     if not (job.slots or job.stopping):
         return
     can_differ = spec.gang is not None or spec.queueing.partitions or job.record.former_terms
-    if (spec.array is None or not can_differ) and not spec.retry_memory_bytes:
+    if (spec.array is None or not can_differ) and not spec.retry_memory_bytes and spec.row_sizes is None:
         yield None, _counted(job), sum(bound.slots for bound in job.ranges.values())
         return
     groups: dict[tuple[AttemptTerms | None, int], list[int]] = {}

@@ -329,7 +329,7 @@ def next_memory(policy: JobPolicy, view: ClusterView, job: Job, index: int) -> t
 
     The memory doubles, unless the job's ceiling, its owner's limits or the largest node allow only less.
     """
-    spec = job.with_task_memory(job.planning_spec, index)
+    spec = job.with_task_size(job.planning_spec, index)
     limit_bytes = max(spec.request.memory_bytes, spec.limit.memory_bytes)
     wanted_bytes = min(2 * limit_bytes, spec.retry_memory_bytes)
     failure = f"out of memory at {format_size(limit_bytes)}"

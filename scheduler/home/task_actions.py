@@ -447,7 +447,8 @@ def _starting_terms(job: Job, index: int) -> AttemptTerms | None:
     if job.record.own_time_limits and job.task_time_limits:
         limit_s = job.record.time_limit_of(index, job.task(index).attempt + 1)
         spec = replace(spec, time_limit_s=limit_s)
-    return AttemptTerms.of(job.with_task_memory(spec, index), has_own_size=job.has_raised_memory(index))
+    has_own_size = job.row_sizes is not None or job.has_raised_memory(index)
+    return AttemptTerms.of(job.with_task_size(spec, index), has_own_size=has_own_size)
 
 
 def _is_durable(job: Job, step: Transition, *, is_recorded: bool) -> bool:

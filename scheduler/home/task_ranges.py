@@ -139,7 +139,7 @@ class HomeRanges(HomeComponent):
             bound_s=fx.now,
             keep=len(indices),
             reason=reason,
-            terms=AttemptTerms.of(job.starting_spec),
+            terms=AttemptTerms.of(job.starting_spec, has_own_size=job.row_sizes is not None),
             record=job.record,
         )
         if self._may_extend(job, fx.now):
@@ -150,6 +150,7 @@ class HomeRanges(HomeComponent):
             failures_max = job.streaks.range_failures_max(job.succeeded_count)
         else:
             failures_max = 1
+        failures_max = min(filter(None, (failures_max, job.spec.max_failures)), default=0)
         is_extended = id_ in self._extended
         bound.request = BindRange(id_, request, positions, slots, is_extended, failures_max, _rows_of(job, indices))
         end_s = fx.now + occupancy_s(job.starting_spec, self._config)
@@ -312,7 +313,7 @@ class HomeRanges(HomeComponent):
     def review(self, job: Job) -> None:
         """Stop a job's task ranges from starting more tasks if the job has changed or may no longer start."""
         for bound in job.ranges.values():
-            if bound.record is not job.record or job.pending_reasons:
+            if bound.record is not job.record or job.pending_reasons or job.has_too_many_failures:
                 self._shorten(bound, keep=0)
 
     def on_leader_status(self, status: LeaderStatus) -> None:

@@ -4,7 +4,22 @@ Each task is open (it can be attempted), held, or locked (it waits for the corre
 tasks are handed out in order.
 """
 
-from scheduler.model.ranges import Ranges, intersect_ranges, size, subtract_ranges, union_ranges
+import re
+from collections import Counter
+from typing import override
+
+from scheduler.model.ranges import (
+    Ranges,
+    RangeSequence,
+    index_ranges,
+    intersect_ranges,
+    size,
+    subtract_ranges,
+    union_ranges,
+)
+
+_NOT_OPEN = 0xFF
+_OPEN_RUN = re.compile(rb"[^\xff]+")
 
 
 class UntriedTasks:
@@ -24,7 +39,11 @@ class UntriedTasks:
 
     @property
     def all_positions(self) -> Ranges:
-        return union_ranges(self._open, self.held, self.locked)
+        return union_ranges(self._open_ranges, self.held, self.locked)
+
+    @property
+    def _open_ranges(self) -> Ranges:
+        return tuple(reversed(self._open))
 
     def take(self) -> int:
         """Remove and return the position of the first task that is ready for its first attempt."""
@@ -49,7 +68,7 @@ class UntriedTasks:
 
     def add(self, positions: Ranges, holds: Ranges) -> None:
         """Put unattempted tasks back. They are ready to start unless they are on hold, as listed in `holds`."""
-        self._split_by_holds(union_ranges(self._open, self.held, positions), holds)
+        self._split_by_holds(union_ranges(self._open_ranges, self.held, positions), holds)
 
     def unlock(self, positions: Ranges, holds: Ranges) -> None:
         """Mark tasks as no longer waiting for a dependency. They become ready unless `holds` has them on hold."""
@@ -64,7 +83,7 @@ class UntriedTasks:
         Tasks that wait for a dependency are not affected.
         """
         self.released = union_ranges(self.released, subtract_ranges(self.held, holds))
-        self._split_by_holds(union_ranges(self._open, self.held), holds)
+        self._split_by_holds(union_ranges(self._open_ranges, self.held), holds)
 
     def remove(self, positions: Ranges) -> None:
         """Stop tracking the tasks at these array positions as awaiting a first attempt.
@@ -73,7 +92,7 @@ class UntriedTasks:
         """
         self.locked = subtract_ranges(self.locked, positions)
         self.held = subtract_ranges(self.held, positions)
-        self._set_open(subtract_ranges(tuple(reversed(self._open)), positions))
+        self._set_open(subtract_ranges(self._open_ranges, positions))
 
     def _split_by_holds(self, waiting: Ranges, holds: Ranges) -> None:
         self.held = intersect_ranges(waiting, holds)
@@ -81,4 +100,59 @@ class UntriedTasks:
 
     def _set_open(self, ranges: Ranges) -> None:
         self._open = list(reversed(ranges))
+        self.open_count = size(ranges)
+
+
+class UntriedRows(UntriedTasks):
+    """The unattempted rows of a sweep with several sizes, each of which is handed out in order.
+
+    `numbers` has the number of each position's size. Alternating sizes would split ranges into single positions, so
+    the open rows are bytes: the number of the size, or `_NOT_OPEN`.
+    """
+
+    __slots__ = ("_fronts", "_numbers", "_rows", "counts")
+
+    def __init__(self, numbers: bytes, *, locked: bool) -> None:
+        super().__init__(len(numbers), locked=locked)
+        self._numbers = numbers
+        self._set_open(super()._open_ranges)
+
+    def open_sizes(self) -> list[int]:
+        """Return the sizes that have open rows, in the order of the first such row."""
+        return sorted(+self.counts, key=self._fronts.__getitem__)
+
+    def take_of_size(self, number: int, count: int) -> Ranges:
+        """Like `take_many`, for the rows of one size."""
+        taken = []
+        for _ in range(count):
+            position = self._fronts[number]
+            self._rows[position] = _NOT_OPEN
+            self._fronts[number] = self._rows.find(number, position)
+            taken.append(position)
+        self.counts[number] -= count
+        self.open_count -= count
+        return tuple(index_ranges(taken))
+
+    @override
+    def add(self, positions: Ranges, holds: Ranges) -> None:
+        self.held = union_ranges(self.held, intersect_ranges(positions, holds))
+        for position in RangeSequence(subtract_ranges(positions, holds)):
+            number = self._rows[position] = self._numbers[position]
+            self._fronts[number] = min(self._fronts[number], position) if self.counts[number] else position
+            self.counts[number] += 1
+            self.open_count += 1
+
+    @property
+    @override
+    def _open_ranges(self) -> Ranges:
+        return tuple((run.start(), run.end() - 1) for run in _OPEN_RUN.finditer(self._rows))
+
+    @override
+    def _set_open(self, ranges: Ranges) -> None:
+        self._rows = bytearray([_NOT_OPEN]) * len(self._numbers)
+        for first, last in ranges:
+            self._rows[first : last + 1] = self._numbers[first : last + 1]
+        self.counts = Counter(self._rows)
+        del self.counts[_NOT_OPEN]
+        self._fronts = {number: self._rows.find(number) for number in self.counts}
         self.open_count = size(ranges)

@@ -1,5 +1,7 @@
 """Apply the cluster's settings and quotas to an update of a job. `updates.py` then carries the update out."""
 
+from operator import attrgetter
+
 from msgspec.structs import replace
 
 from scheduler.home.jobs import Job
@@ -19,6 +21,11 @@ from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
 from scheduler.settings.memory_bounds import with_bounded_memory
 
+_ADMITTED_PER_SIZE = attrgetter(
+    "request", "limit", "time_limit_s", "gang", "queueing.partition", "queueing.partitions", "queueing.account",
+    "queueing.qos",
+)  # fmt: skip
+
 
 def permitted_update(
     policy: JobPolicy, quotas: QuotaReporter, view: ClusterView, job: Job, event: UpdateJob
@@ -28,6 +35,11 @@ def permitted_update(
     old = job.spec
     new = event.spec
     _check_waits(job, event)
+    if old.row_sizes is not None and (event.sets_time_limit or _ADMITTED_PER_SIZE(new) != _ADMITTED_PER_SIZE(old)):
+        raise OperationNotAllowed(
+            f"Cannot change the resources, time, partition, account or QOS of job {job.id}: its rows set their own "
+            "resources. Cancel the job, and rerun it with the new values."
+        )
     if (new.queueing.account, new.queueing.qos) != (old.queueing.account, old.queueing.qos):
         if job.slots:
             raise OperationNotAllowed(f"Cannot change the account or QOS of job {job.id}: it is running.")

@@ -345,7 +345,7 @@ def _updated_terms(job: Job, update: _PendingUpdate, id_: AllocationId) -> Attem
         return terms
     element = terms.element
     if (update.spec.request, update.spec.limit) != (job.spec.request, job.spec.limit):
-        spec = job.with_task_memory(update.spec, id_.index)
+        spec = job.with_task_size(update.spec, id_.index)
         element = msgspec.structs.replace(element, request=spec.request, limit=spec.limit)
     if update.timed:
         element = msgspec.structs.replace(element, time_limit_s=update.spec.time_limit_s)

@@ -6,7 +6,7 @@ the interpreter would execute the value.
 """
 
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from msgspec.structs import replace
 
@@ -31,22 +31,25 @@ def with_own_row(spec: JobSpec, index: int) -> JobSpec:
         return spec
     row = spec.rows.of_task(spec.element_of(index))
     variables = dict(spec.env) | {variable_name(column): value for column, value in row.items()}
-    if len(row) == 1:
-        (row[""],) = row.values()
     script = spec.script
     if script is not None:
-        script = replace(script, arguments=_fill(script.arguments, row))
+        script = replace(script, arguments=filled(script.arguments, row))
     return replace(
         spec,
         rows=None,
-        argv=_fill(spec.argv, row),
-        arguments=_fill(spec.arguments, row),
+        row_sizes=None,
+        argv=filled(spec.argv, row),
+        arguments=filled(spec.arguments, row),
         script=script,
         env=tuple(variables.items()),
     )
 
 
-def _fill(words: Sequence[str], row: Mapping[str, str]) -> tuple[str, ...]:
+def filled(words: Iterable[str], row: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the words with a row's values instead of their placeholders."""
+    if len(row) == 1:
+        row = {"": next(iter(row.values())), **row}
+
     def substitute(match: re.Match[str]) -> str:
         escaped, name = match.groups()
         if escaped is None:
@@ -54,6 +57,30 @@ def _fill(words: Sequence[str], row: Mapping[str, str]) -> tuple[str, ...]:
         return f"{{{escaped}}}" if escaped in row or _LIKE_A_COLUMN.fullmatch(escaped) else match[0]
 
     return tuple(_BRACES.sub(substitute, word) for word in words)
+
+
+def columns_in(words: Iterable[str], columns: Sequence[str]) -> list[str]:
+    """Return the columns that have a placeholder in the words."""
+    names = {match[2] for word in words for match in _BRACES.finditer(word)}
+    return [column for column in columns if column in names or ("" in names and len(columns) == 1)]
+
+
+def resource_columns(spec: JobSpec) -> set[str]:
+    """Return the columns that set a row's resources, and that neither the command nor the script mentions."""
+    if spec.rows is None:
+        return set()
+    columns = spec.rows.columns
+    words = (*spec.words, *(spec.script.arguments if spec.script else ()))
+    text = "\n".join((*words, spec.script.text if spec.script else ""))
+    only_resources = set(columns_in(spec.rows.resources.templates.values(), columns)) - {*columns_in(words, columns)}
+    return {column for column in only_resources if not re.search(rf"{variable_name(column)}\b", text)}
+
+
+def without_row_resource(spec: JobSpec, name: str) -> JobSpec:
+    """Return a spec whose rows no longer set a resource, such as `memory`, because the whole job gets one amount."""
+    if spec.rows is None:
+        return spec
+    return replace(spec, rows=replace(spec.rows, resources=replace(spec.rows.resources, **{name: ""})))
 
 
 def check_rows(spec: JobSpec) -> None:
@@ -71,6 +98,10 @@ def check_rows(spec: JobSpec) -> None:
     commands = {"argv": spec.argv, "arguments": spec.arguments}
     if spec.script is not None:
         commands["script.arguments"] = spec.script.arguments
+    for name, template in spec.rows.resources.templates.items():
+        field = f"rows.resources.{name}"
+        count = sum(_check_placeholders(field, [template], spec.rows.columns))
+        require(1 <= count <= COLUMNS_MAX, field, template, "Use a column's placeholder, such as {size}.")
     for field, words in commands.items():
         placeholders = sum(_check_placeholders(field, words, spec.rows.columns))
         expected = f"The values could add more than {STRING_BYTES_MAX:,} bytes to the command. Pass file names instead."

@@ -21,8 +21,8 @@ class AttemptTerms(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
     partition: str
     element: ElementTerms | None = None
-    """Set in an array with several partitions, and for a task whose memory was raised. Other attempts have their job's
-    values.
+    """Set in an array with several partitions or sizes, and for a task whose memory was raised. Other attempts have
+    their job's values.
     """
 
     @classmethod

@@ -29,7 +29,7 @@ from scheduler.model.spec.networking import HOST_NETWORK, Networking
 from scheduler.model.spec.notify import Notify
 from scheduler.model.spec.placement import Placement
 from scheduler.model.spec.queueing import Queueing
-from scheduler.model.spec.rows import Rows
+from scheduler.model.spec.rows import Rows, RowSizes
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.security import Security
 from scheduler.model.spec.service import ServiceMember
@@ -234,6 +234,8 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     """The form of a batch script's request, or None if it is not known."""
     retry_memory_bytes: int = 0
     """The most memory with which a task runs again after it has exceeded its limit, or 0 for no such retries."""
+    max_failures: int = 0
+    """The number of failed or lost tasks after which an array starts no more, or 0 for no limit."""
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
@@ -270,6 +272,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The fewest idle nodes that hold the gang, if its range starts lower. Only lists use this estimate."""
     site: SiteMemory | None = None
     """The memory that a site's container is expected to need. Users cannot set this field."""
+    row_sizes: RowSizes | None = None
+    """The amounts that `rows.resources` stands for (see `row_sizes.py`). Users cannot set this field."""
 
     @property
     def original_job(self) -> int:
@@ -500,6 +504,9 @@ class JobRecord(msgspec.Struct, frozen=True, gc=False):
         return msgspec.structs.replace(self, former_terms=(*self.former_terms, old)[-FORMER_TERMS_MAX:])
 
     def time_limit_of(self, index: int, attempt: int) -> float | None:
+        sizes = self.spec.row_sizes
+        if sizes is not None and (row_limit_s := sizes.of_task(index).time_limit_s) is not msgspec.UNSET:
+            return row_limit_s
         if not self.own_time_limits:
             return self.spec.time_limit_s
         if self.spec.has_layouts:

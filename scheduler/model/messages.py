@@ -324,6 +324,8 @@ class PendingJob(Item, frozen=True, tag="wait"):
     """Whether the job requests an operator's reservation."""
     node_draws: Draws = ()
     """For a flexible gang, what each node beyond the fewest of its range adds to `draws`."""
+    size_counts: Annotated[tuple[int, ...], msgspec.Meta(max_length=BATCH_MAX)] = ()
+    """For a sweep with several sizes, the waiting tasks of each. `partition` and `other_partitions` are its sizes."""
 
 
 class PendingJobStatus(Item, frozen=True, tag="heard"):

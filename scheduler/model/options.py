@@ -56,6 +56,13 @@ GENERAL = (
     Option("", "rows.columns", API_ONLY, "Names of the columns.", fast=TEMPLATE),
     Option("", "rows.values", API_ONLY, "Rows, as lists of strings. Task N gets row N, counting from 1.",
         fast=TEMPLATE),
+    Option("", "rows.resources", API_ONLY, "Resources that each row sets, as `--memory {mem}` does.", since=11,
+           fast=TEMPLATE),
+    *(Option("", f"rows.resources.{name}", API_ONLY, f"Value of `--{name}`, with placeholders.", since=11,
+             fast=TEMPLATE) for name in ("cpu", "memory", "gpus", "time")),
+    Option("max-failures", "max_failures", number(1, None, "N"),
+           "Cancel an array's waiting tasks once N tasks have failed.",
+           "A task counts after its last retry. Running tasks continue.", default="no limit", since=11, fast=TEMPLATE),
     Option("time", "time_limit_s", TIME,
         "Time limit for each task, such as 60s, 5m or 1h30m. Tasks that run longer are stopped.", live=True,
         common=True, fast=TEMPLATE),
@@ -592,6 +599,8 @@ OPTIONS = tuple(option for group in GROUPS.values() for option in group)
 
 def option_for_field(field: str) -> str:
     """Return the name of the option that sets an API field or its closest parent, or "" if there is none."""
+    if field.startswith("rows.resources."):
+        return field.rpartition(".")[2]
     while field:
         for option in (*OPTIONS, *SERVICE_OPTIONS):
             if option.field == field and option.name:

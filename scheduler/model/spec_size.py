@@ -38,6 +38,7 @@ _NOUNS = {
     "files.inputs": "inputs",
     "files.subsets": "files of single tasks",
     "rows.values": "rows",
+    "row_sizes.sizes": "rows",
     "queueing.after": "dependencies",
     "array.listed": "array indices",
     "origin.array.listed": "array indices",

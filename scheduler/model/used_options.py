@@ -18,6 +18,7 @@ _SET_BY_THE_AGENT = (
     Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=TEMPLATE),
     Option("", "nodes_needed", API_ONLY, "The estimated size of a flexible gang.", fast=TEMPLATE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE),
+    Option("", "row_sizes", API_ONLY, "The resources of each row.", since=11, fast=TEMPLATE),
     Option("", "attached", API_ONLY, "A client that reads the output."),
     Option("", "service", API_ONLY, "The service of an instance."),
     Option("", "site", API_ONLY, "The expected memory of a site."),

@@ -15,6 +15,7 @@ from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.ranges import union_ranges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
+from scheduler.model.row_sizes import for_each_size
 from scheduler.model.spec import (
     deploy,
     files,
@@ -71,7 +72,15 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         _check_parts(spec)
         _check_project(spec)
     check_rows(spec)
+    if spec.row_sizes is not None:
+        for_each_size(spec, _check_amounts)
     return check_size(spec)
+
+
+def _check_amounts(spec: JobSpec) -> None:
+    _check_resources(spec.request, spec.limit)
+    _check_numbers(spec)
+    _check_parts(spec)
 
 
 def _check_command(spec: JobSpec) -> None:
@@ -182,6 +191,13 @@ def _check_retry_memory(spec: JobSpec) -> None:
         _require(is_valid, "retry_memory_bytes", size_bytes, expected)
 
 
+def _check_max_failures(spec: JobSpec) -> None:
+    if spec.max_failures:
+        expected = f"Use a number from 1 to {MAX_TASKS_PER_JOB:,}, with --array, --each-row or --each-line."
+        is_valid = spec.array is not None and 0 < spec.max_failures <= MAX_TASKS_PER_JOB
+        _require(is_valid, "max_failures", spec.max_failures, expected)
+
+
 def _check_parts(spec: JobSpec) -> None:
     """Validate the option groups of a spec, such as limits and networking, that differ from their defaults.
 
@@ -222,6 +238,7 @@ def _check_parts(spec: JobSpec) -> None:
     _check_script_components(spec)
     _check_sizing(spec)
     _check_retry_memory(spec)
+    _check_max_failures(spec)
     if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:

@@ -176,8 +176,12 @@ def _counts(job: Job, presumed_running: Collection[int]) -> JobCounts:
         return counts_of(0, job.waiting, NOTHING)
     tasks = task_counts(job)
     # The home has no record of a range's task until it has finished or has become long-running.
-    in_ranges = sum(min(bound.slots, len(bound.left)) for bound in job.ranges.values())
-    allocated = job.spec.request * in_ranges
+    in_ranges = 0
+    allocated = NOTHING
+    for bound in job.ranges.values():
+        running = min(bound.slots, len(bound.left))
+        in_ranges += running
+        allocated += job.range_spec(bound).request * running
     for index in job.live:
         if job.tasks[index].state is State.RUNNING or index in presumed_running:
             allocated += job.request_of(index)

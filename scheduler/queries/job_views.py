@@ -17,11 +17,12 @@ from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.evictions import evictions
 from scheduler.model.job import ArrayRange, FormerTerms, PendingReason, State
-from scheduler.model.ranges import Ranges, intersect_ranges, ranges_contain, union_ranges
+from scheduler.model.ranges import Ranges, RangeSequence, index_ranges, intersect_ranges, ranges_contain, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
 from scheduler.model.resources import Resources
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.shape import Layout
+from scheduler.model.spec.rows import RowSize
 from scheduler.model.task import (
     NO_ENDPOINT,
     Result,
@@ -75,6 +76,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
         tasks=task_views,
         untouched=_unattempted_bounds(job, free, held),
         untried=_unattempted_by_state(job, free, held),
+        untried_sizes=() if tasks is ShownTasks.NONE or job.record.cancelled else _by_size(job, free),
         schedule=schedule,
         task_time_limits=job.task_time_limits,
         dependency_states=_dependency_states(job) if record.spec.queueing.after else (),
@@ -183,6 +185,16 @@ def _unattempted_by_state(job: Job, free: Ranges, held: Ranges) -> dict[str, str
     else:
         by_state = {"waiting": free, "held": held, "cancelled": job.record.cancelled_tasks}
     return {name: _format_indices(job, positions) for name, positions in by_state.items() if positions}
+
+
+def _by_size(job: Job, positions: Ranges) -> tuple[tuple[str, RowSize], ...]:
+    if job.row_sizes is None:
+        return ()
+    groups: dict[int, list[int]] = {}
+    for position in RangeSequence(positions):
+        groups.setdefault(job.row_sizes.numbers[job.indices[position] - 1], []).append(position)
+    sizes = job.row_sizes.sizes
+    return tuple((_format_indices(job, tuple(index_ranges(group))), sizes[number]) for number, group in groups.items())
 
 
 def _format_indices(job: Job, positions: Ranges) -> str:

@@ -75,6 +75,7 @@ class ListedReasons:
             job_id,
             exclude_unfit_nodes(job),
             choice,
+            tuple(job.of_size(size).spec.request for size in job.waiting_sizes),
         )
         return self._shapes.setdefault(key, Shape())
 

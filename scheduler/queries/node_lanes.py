@@ -128,7 +128,9 @@ class Lanes:
         # A node reports the short tasks of a range only after they have finished.
         for bound in job.ranges.values():
             if bound.slots and bound.node in self._bars:
-                bar = self._bar(job, bound.node, job.spec.request * bound.slots, "running", (now_unix_s, now_unix_s))
+                bar = self._bar(
+                    job, bound.node, job.range_spec(bound).request * bound.slots, "running", (now_unix_s, now_unix_s)
+                )
                 yield replace(bar, tasks=bound.slots)
 
     def _finished(self, job: Job, index: int, estimate: Estimator) -> Iterator[Bar]:

@@ -27,6 +27,7 @@ from scheduler.model.job_warning import WarningCode, WarningText, as_advice, as_
 from scheduler.model.messages import Draws
 from scheduler.model.ranges import Ranges
 from scheduler.model.resources import format_amount
+from scheduler.model.row_sizes import for_each_size, joined_warnings
 from scheduler.model.settings import DEFAULT_QOS, AnySetting, Partition, PreemptMode
 from scheduler.model.spec.queueing import Dependency
 from scheduler.model.task import Allocation, AllocationId, Result
@@ -403,6 +404,8 @@ class Queries(LedgerQueries, WorkloadQueries):
         job.pending_reasons = tuple(self._parts.home.eligibility.preview_reasons(owner, spec, now))
         job.queue_status.quota = headroom.exhausted
         job.queue_status.quota_dimension = headroom.dimension
+        job = job.of_first_size()
+        spec = job.spec
         constraints = next_task_constraints(job, self._parts.job_policy.constraints(spec, now), self._parts.view)
         leader = self._parts.leader
         client = self._parts.home.queue_client
@@ -484,6 +487,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
         A job that the policy rejects has no warnings.
         """
+        if spec.row_sizes is not None:
+            return joined_warnings(spec, for_each_size(spec, lambda own: self.warnings(owner, own, now)))
         if spec.queueing.inherited is not None:  # An update can move the job out of the partition that added these.
             spec = without_inherited(spec, spec.queueing.inherited)
         dependency_reasons = (

@@ -105,6 +105,7 @@ def shape_of(spec: JobSpec, encoder: Encoder) -> bytes:
 
 def _shape_of_job(job: Job, encoder: Encoder) -> bytes:
     """Return the shape of a job's waiting tasks. A retry with more memory is typical only if it is the last one."""
+    job = job.of_first_size()
     return shape_of(job.next_spec if job.waiting == 1 else job.planning_spec, encoder)
 
 
@@ -209,4 +210,5 @@ def _current_runs(job: Job, unix_s: float) -> Iterator[CurrentRun]:
             partition=first.terms.partition if first.terms is not None else "",
         )
     for bound in job.ranges.values():
+        spec = job.range_spec(bound)
         yield from [CurrentRun({bound.node: spec.request}, elapsed_s=0.0, limit_s=spec.time_limit_s)] * bound.slots

@@ -14,6 +14,7 @@ from scheduler.model.reasons import Limit
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
+from scheduler.model.spec.rows import RowSize
 from scheduler.model.task import (
     NO_ENDPOINT,
     AttemptOutput,
@@ -101,6 +102,8 @@ class JobSummary(JobFacts, frozen=True):
     untouched: tuple[int, int] | None = None
     """The first and last index among the tasks that were never attempted."""
     untried: dict[str, str] = {}
+    untried_sizes: tuple[tuple[str, RowSize], ...] = ()
+    """The waiting tasks of `untried` for each size, if the job has `row_sizes` and its tasks are listed."""
     """The tasks that were never attempted, as lists such as `0-24,30`, keyed by "waiting", "held" and "cancelled"."""
     schedule: str = ""
     unschedulable: str = ""

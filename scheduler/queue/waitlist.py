@@ -4,11 +4,12 @@ A job is unschedulable if it would not fit even in an empty cluster, or if the t
 running. It is over quota if one of its quotas is exhausted. Such jobs are set aside, so that they block no others.
 
 A job with several partitions has an entry for each, with that partition's rank, nodes and quotas. All entries
-draw on the same waiting tasks.
+draw on the same waiting tasks. A sweep with several sizes has an entry for each too, which draws only on its own rows.
 """
 
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass, field
+from itertools import zip_longest
 from math import inf
 
 from msgspec.structs import asdict, replace
@@ -85,11 +86,14 @@ class WaitlistEntry:
     uncontested_sent: bool = False
     head_sent: bool = False
     limit_sent: tuple[str, str] = NOT_BLOCKED
+    of_size: int | None = None
+    """In a sweep with several sizes, the number of this entry's rows for which no placement has been issued yet."""
 
     @property
     def remaining(self) -> int:
         """The number of the job's waiting tasks for which no placement has been issued yet. A gang counts as 1."""
-        return self.pending.wanted - sum(self.directives.values())
+        remaining = self.pending.wanted - sum(self.directives.values())
+        return remaining if self.of_size is None else min(remaining, self.of_size)
 
 
 class Waitlist(Component):
@@ -344,8 +348,10 @@ class Waitlist(Component):
     def update_queue(self, job_id: int) -> None:
         """Keep a job in the queue while it has unplaced tasks, unless it is unschedulable or over quota."""
         entries = self.entries_of(job_id)
-        for entry in entries:
-            self.quotas.set_in_flight(entry.queued.key, entry.pending.draws, self._units_in_flight(entry))
+        for entry, count in zip_longest(entries, entries[0].pending.size_counts[: len(entries)]):
+            units = self._units_in_flight(entry)
+            entry.of_size = None if count is None else count - units
+            self.quotas.set_in_flight(entry.queued.key, entry.pending.draws, units)
         self.node_quotas.update(job_id, entries[0].directives)
         for entry in entries:
             self._update_entry(entry)

@@ -20,6 +20,7 @@ from scheduler.model.job import Constraint, JobKind, JobSpec, OnLost, Operator, 
 from scheduler.model.placeholders import is_interactive
 from scheduler.model.reasons import Limit
 from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
+from scheduler.model.row_sizes import for_each_size, joined
 from scheduler.model.settings import DEFAULT_QOS, Account, Association, Licence, Partition, Qos, Reservation, User
 from scheduler.model.spec.part import require
 from scheduler.model.spec.queueing import ALL_NODES
@@ -91,6 +92,8 @@ class JobPolicy:
             raise OwnerSuspended(
                 f"Cannot accept the job: {OWNER_SUSPENDED}. An operator can undo this with `fofoca user resume`."
             )
+        if spec.row_sizes is not None:
+            return joined(spec, for_each_size(spec, lambda own: self.apply(owner, own, unix_s)))
         check_volumes(spec)
         spec = self.pin_to_volumes(owner, spec)
         queueing = spec.queueing

@@ -75,6 +75,14 @@ OPTION_EXAMPLES: list[Body] = [
     {"retries": 2, "life": {"retry_exit_code": 75}},
     {"array": "0-3", "files": {"subsets": [{"first": 1, "last": 2}], "resume_reruns": True}},
     {"rows": {"columns": ["rate"], "values": [["3"], ["5"]]}},
+    {
+        "rows": {
+            "columns": ["size"],
+            "values": [["1"], ["2"]],
+            "resources": {"cpu": "{size}00m", "memory": "{size}0M", "gpus": "{size}", "time": "{size}h"},
+        }
+    },
+    {"array": "0-3", "max_failures": 2},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},
     {"gang": {"nodes": 2, "within": "rack"}},

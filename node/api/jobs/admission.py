@@ -18,10 +18,11 @@ from node.api.jobs.admission_checks import Request, run_checks
 from node.api.jobs.admission_context import Submitter, check_output_files, with_context, with_service_context
 from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
+from node.api.jobs.row_resources import with_row_sizes
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
-from node.base.errors import InvalidValue, WouldWait
+from node.base.errors import InvalidValue, NotPermitted, WouldWait
 from node.security.tokens import Role
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobSpec
@@ -33,6 +34,7 @@ from scheduler.model.job_warning import (
     warning_code,
 )
 from scheduler.model.risk import Risk, RiskCode
+from scheduler.model.row_sizes import joined, joined_warnings, naming_row, row_specs
 from scheduler.model.spec.files import Volume
 from scheduler.model.spec.gang import check as check_gang
 from scheduler.model.spec.networking import ALWAYS_ISOLATED, BRIDGE, HOST_NETWORK, Networking
@@ -92,7 +94,7 @@ async def admit[Result](
                 spec, context_warnings = with_service_context(context, change.new, submitter)
                 change = replace(change, new=spec)
                 warnings += context_warnings
-            spec, spec_warnings = await _admit_change(context, kind, request, change)
+            spec, spec_warnings = await _admit_each_size(context, kind, request, change)
         changes.append(replace(change, new=spec))
         warnings += spec_warnings
 
@@ -132,6 +134,22 @@ def _request(context: RequestContext, kind: Work, owner: str) -> Request:
         is_service=kind is Work.SERVICE,
         is_site=kind is Work.SITE,
     )
+
+
+async def _admit_each_size(
+    context: RequestContext, kind: Work, request: Request, change: Change
+) -> tuple[JobSpec, list[WarningText]]:
+    """Like `_admit_change`. If a sweep's rows set their own resources, admit each size as a job of its own."""
+    spec = with_row_sizes(change.new) if change.source is Source.DEFINITION else change.new
+    if spec.row_sizes is None or change.source is Source.EDIT:  # No update can change what depends on the size.
+        return await _admit_change(context, kind, request, replace(change, new=spec))
+    require_version(spec, context.services.jobs.machine.version)
+    specs = row_specs(spec)
+    warnings = {}
+    for row, own in specs.items():
+        with naming_row(spec, row, NotPermitted):
+            specs[row], warnings[row] = await _admit_change(context, kind, request, replace(change, new=own))
+    return joined(spec, specs), joined_warnings(spec, warnings)
 
 
 async def _admit_change(

@@ -20,7 +20,7 @@ from scheduler.queries.job_rows import LongRow, Row
 from scheduler.queries.views import JobSummary
 
 SPLIT_ROWS = 2_000
-ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s")
+ALWAYS_SENT = ("id", "submitted_unix_s", "ended_unix_s", "aliases", "eligible_unix_s", "untried_sizes")
 """The fields with which a node merges and filters the lists of other nodes, and a client selects its rows."""
 FIELDS = frozenset(
     (*JobSummaryDocument.__struct_fields__, *(f"asked.{name}" for name in AskedDocument.__struct_fields__))

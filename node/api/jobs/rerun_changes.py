@@ -11,6 +11,7 @@ from scheduler.core.clock import format_time
 from scheduler.home.deadlines import latest_start_unix_s
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
+from scheduler.model.array_rows import without_row_resource
 from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice
@@ -26,7 +27,7 @@ def with_memory(spec: JobSpec, memory_bytes: int) -> JobSpec:
         raise InvalidValue("memory_bytes", memory_bytes, expected)
     if spec.limit.memory_bytes == spec.request.memory_bytes:  # A rerun has no option for the limit.
         spec = replace(spec, limit=replace(spec.limit, memory_bytes=memory_bytes))
-    return resized(spec, memory_bytes=memory_bytes)
+    return resized(without_row_resource(spec, "memory"), memory_bytes=memory_bytes)
 
 
 def with_uploads(spec: JobSpec, replacements: Mapping[str, tuple[str, ...]]) -> JobSpec:
@@ -99,7 +100,7 @@ def with_changes(
     if memory_bytes is not None:
         spec = with_memory(spec, memory_bytes)
     if time_limit_s is not None:
-        spec = replace(spec, time_limit_s=time_limit_s)
+        spec = replace(without_row_resource(spec, "time"), time_limit_s=time_limit_s)
     return [*specs[:position], spec, *specs[position + 1 :]]
 
 

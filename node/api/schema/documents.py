@@ -250,7 +250,7 @@ class TaskDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `eligible_unix_s`: the time until which an array task's own hold or dependency or the throttle delayed it.
     - `previous`: the most recent earlier attempts, oldest first.
     - `time_limit_s`: present if the task's time limit differs from the job's.
-    - `asked`: the `account`, `partition` and `qos` of a running task, if the job was updated after it had started.
+    - `asked`: the payer or the request of an unfinished task, if its row or an update makes them differ from the job's.
     - `evictions`: descriptions of the recent attempts that a node stopped for lack of a resource, if there are any.
     - `raised_memory_bytes`: the memory that `retry_memory_bytes` has given the task, if it has run out of memory.
     - `checkpoint`, `checkpoint_unix_s`: the digest and time of the checkpoint from which the task would resume.
@@ -302,7 +302,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     seconds.
 
     - `command`: the command, truncated.
-    - `cpu_milli`, `memory_bytes`: the request of one task.
+    - `cpu_milli`, `memory_bytes`: the request of one task, or of the smallest row if there are `row_resources`.
     - `nodes`, `tasks_per_node`: the size of a gang.
     - `components`: the sizes of a heterogeneous gang's nodes.
     - `flexible`: the totals and ranges of a gang whose layout is chosen at its start.
@@ -370,6 +370,8 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     memory_per_cpu_bytes: int = 0
     script_tasks_per_node: int = 0
     retry_memory_bytes: int = 0
+    max_failures: int = 0
+    row_resources: dict[str, str] = msgspec.field(default_factory=dict)
     tmp_bytes: int = 0
     switches_max: int = 0
     switches_wait_s: int = 0
@@ -476,6 +478,14 @@ class JobDocument(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[StepStateDocument] | msgspec.UnsetType = msgspec.UNSET
 
 
+class RowSizeDocument(msgspec.Struct, frozen=True, kw_only=True):
+    """The rows of a sweep that wait with one request. `time_limit_s` is present if it differs from the job's."""
+
+    tasks: str
+    asked: TermsDocument
+    time_limit_s: float | msgspec.UnsetType | None = msgspec.UNSET
+
+
 class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A job with its task counts by state. `frozen` and `unhealthy` tasks also count as running.
 
@@ -483,6 +493,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     `why_code` is `operator-hold`, `special-exit`,
     `never-met` (a dependency), `licence`, `failed-start` or absent. `listed`
     holds the requested tasks. `untouched` holds the first and last index of the tasks that have had no attempt.
+    `untried_sizes` groups those that wait by their request, if tasks are listed and the rows set their resources.
     `unschedulable` is present if the waiting tasks could not start even on idle nodes, and gives the main reason.
     `task_time_limits_s` has the limits that were set for individual pending tasks, by index.
     `qos_priority` and `billing_weights` are present if the current settings define them for the job.
@@ -518,6 +529,7 @@ class JobSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
     listed: tuple[TaskDocument, ...] = ()
     untouched: tuple[int, int] | None = None
     untried: dict[str, str] = {}
+    untried_sizes: tuple[RowSizeDocument, ...] | msgspec.UnsetType = msgspec.UNSET
     schedule: str = ""
     unschedulable: str | msgspec.UnsetType = msgspec.UNSET
     task_time_limits_s: dict[str, float | None] | msgspec.UnsetType = msgspec.UNSET

@@ -201,7 +201,8 @@ def _check(job: JobBody) -> None:
                 "image", job.image, f"Use NAME[:TAG], a digest or a stack ({str(error).rstrip('.')})."
             ) from None
     memory_bytes = max(job.memory_bytes, job.limit.memory_bytes)
-    if 0 < job.retry_memory_bytes <= memory_bytes and not job.queueing.exclusive:
+    has_other_memory = job.queueing.exclusive or (job.rows is not None and job.rows.resources.memory)
+    if 0 < job.retry_memory_bytes <= memory_bytes and not has_other_memory:
         expected = f"Use more than the memory of the first attempt, which is {format_size(memory_bytes)}."
         raise InvalidValue("retry_memory_bytes", format_size(job.retry_memory_bytes), expected)
     if 0 < (job.time_limit_s or 0) <= job.files.checkpoint_interval_s:

@@ -3,6 +3,7 @@
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache
+from itertools import starmap
 from operator import attrgetter
 from typing import Any, cast
 
@@ -36,6 +37,7 @@ from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 from scheduler.model.shape import Layout
 from scheduler.model.spec.gang import SWITCH
+from scheduler.model.spec.rows import RowSize
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.sizing import MemoryUnit
 from scheduler.model.task import Failure, Result
@@ -88,6 +90,7 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         listed=tuple(_task(task, job.id, job.spec) for task in job.tasks),
         untouched=job.untouched,
         untried=job.untried,
+        untried_sizes=tuple(starmap(_row_size, job.untried_sizes)) or msgspec.UNSET,
         schedule=job.schedule,
         unschedulable=job.unschedulable or msgspec.UNSET,
         task_time_limits_s={str(index): limit_s for index, limit_s in job.task_time_limits.items()} or msgspec.UNSET,
@@ -104,6 +107,11 @@ def summary(job: JobSummary) -> JobSummaryDocument:
         rerun_of=job.rerun_of or msgspec.UNSET,
         rerun=job.rerun or msgspec.UNSET,
     )
+
+
+def _row_size(tasks: str, size: RowSize) -> RowSizeDocument:
+    asked = cast("TermsDocument", _request_fields(size.request))
+    return RowSizeDocument(tasks=tasks, asked=asked, time_limit_s=size.time_limit_s)
 
 
 def request_summary(spec: JobSpec) -> AskedDocument:
@@ -164,6 +172,8 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         memory_per_cpu_bytes=_memory_per_cpu_bytes(spec),
         script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,
         retry_memory_bytes=spec.retry_memory_bytes,
+        max_failures=spec.max_failures,
+        row_resources=spec.rows.resources.templates if spec.rows is not None else {},
         tmp_bytes=spec.files.free_bytes,
         switches_max=switch_rule.domains_max if switch_rule else 0,
         switches_wait_s=round(switch_rule.within_wait_s) if switch_rule else 0,
@@ -243,7 +253,7 @@ def _task(task: TaskView, job: int, spec: JobSpec | None) -> TaskDocument:
         frozen_s=round(task.freeze_totals.sum_s, 3),
         preempted_unix_s=task.preempted_unix_s or msgspec.UNSET,
         eligible_unix_s=task.eligible_unix_s or msgspec.UNSET,
-        asked=_running_terms(task) or msgspec.UNSET,
+        asked=_running_terms(task) or _waiting_terms(task, spec) or msgspec.UNSET,
         resize=task.resize or msgspec.UNSET,
         evictions=tuple(eviction.describe() for eviction in task.evictions) or msgspec.UNSET,
         raised_memory_bytes=task.raised_memory_bytes or msgspec.UNSET,
@@ -295,9 +305,15 @@ def _running_terms(task: TaskView) -> TermsDocument | None:
         return None
     own = task.own_terms.get(task.attempt)
     if own is not None:
-        return {**_payer_fields(own), "cpu_milli": own.request.cpu_milli, "memory_bytes": own.request.memory_bytes}
+        return _payer_fields(own) | cast("TermsDocument", _request_fields(own.request))
     former = terms_at(task.former_terms, task.started_unix_s)
     return _payer_fields(former) if former is not None else None
+
+
+def _waiting_terms(task: TaskView, spec: JobSpec | None) -> TermsDocument | None:
+    if task.node or spec is None or spec.row_sizes is None:
+        return None
+    return cast("TermsDocument", _request_fields(spec.row_sizes.of_task(task.index).request))
 
 
 def _result(

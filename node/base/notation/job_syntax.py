@@ -15,6 +15,7 @@ SUBMIT_LINE = "FOFOCA_SUBMIT_LINE"
 parse_counts = adapted(job_syntax.parse_counts)
 parse_mail_types = adapted(job_syntax.parse_mail_types)
 resolve_shorthands = adapted(job_syntax.resolve_shorthands)
+split_row_resources = adapted(job_syntax.split_row_resources)
 with_gpus = adapted(job_syntax.with_gpus)
 
 

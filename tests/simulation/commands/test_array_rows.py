@@ -57,7 +57,7 @@ def test_nodes_receive_only_their_own_rows_as_text(shell):
         (("--", "env", "A=1", "/bin/bash", "-eo", "pipefail", "-c", "run {rate}"), '"$FOFOCA_ROW_rate"'),
         (("--", "python3", "-uc", "print({rate})"), '"$FOFOCA_ROW_rate"'),
         (("--array", "0-1", "--", "run"), "numbered from 1 to 2"),
-        (("--artifact", "{rate}.txt", "--", "run"), "Placeholders work only in the command."),
+        (("--artifact", "{rate}.txt", "--", "run"), "Placeholders work only in the command,"),
         (("--kind", "service", "--", "run"), "Only a batch job"),
         (("--array", "%1", "--", "sh", "-c", "awk '{print}' $1", "sh", "{rate}"), ""),
         (("--", "python3", "train.py", "-c", "{rate}", '{"json": 1}'), ""),
