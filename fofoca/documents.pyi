@@ -132,6 +132,8 @@ class AskedDocument(TypedDict):
     memory_per_cpu_bytes: NotRequired[int]
     script_tasks_per_node: NotRequired[int]
     retry_memory_bytes: NotRequired[int]
+    max_failures: NotRequired[int]
+    row_resources: NotRequired[dict[str, str]]
     tmp_bytes: NotRequired[int]
     switches_max: NotRequired[int]
     switches_wait_s: NotRequired[int]
@@ -472,6 +474,7 @@ class FoundJobDocument(TypedDict):
     listed: list[TaskDocument]
     untouched: list[int] | None
     untried: dict[str, str]
+    untried_sizes: NotRequired[list[RowSizeDocument]]
     schedule: str
     unschedulable: NotRequired[str]
     task_time_limits_s: NotRequired[dict[str, float | None]]
@@ -809,6 +812,7 @@ class JobSummaryDocument(TypedDict):
     listed: list[TaskDocument]
     untouched: list[int] | None
     untried: dict[str, str]
+    untried_sizes: NotRequired[list[RowSizeDocument]]
     schedule: str
     unschedulable: NotRequired[str]
     task_time_limits_s: NotRequired[dict[str, float | None]]
@@ -1473,6 +1477,11 @@ class RoomHoldBody(TypedDict):
 
 class RoomHoldDocument(TypedDict):
     is_queued: bool
+
+class RowSizeDocument(TypedDict):
+    tasks: str
+    asked: TermsDocument
+    time_limit_s: NotRequired[float | None]
 
 class RunDocument(TypedDict):
     unix_s: int

@@ -16,6 +16,7 @@ class JobOptions(TypedDict, total=False):
     array: str | int | Sequence[int]
     each_row: Sequence[Mapping[str, object]]
     each_line: Sequence[str | PathLike[str]]
+    max_failures: int
     time: float | str
     env: Mapping[str, str]
     priority: int
@@ -160,6 +161,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "array": ("array", "text", False),
     "each_row": ("rows", "rows", False),
     "each_line": ("rows", "lines", False),
+    "max_failures": ("max_failures", "number", False),
     "time": ("time_limit_s", "time", False),
     "env": ("env", "environment", True),
     "priority": ("priority", "number", False),
