@@ -95,7 +95,7 @@ VERBS: dict[str, dict[str, str]] = {
         "ls": "nodes:nodes", "show": "nodes:nodes", "rm": "cluster:remove", "cordon": "control:cordon",
         "uncordon": "control:uncordon", "drain": "control:drain", "reserve": "settings:reserve",
         "members": "nodes:members", "sleep": "power:sleep", "wake": "power:wake", "reboot": "power:reboot",
-        "power": "power:power",
+        "power": "power:power", "who": "holders:who",
     },
     "settings": {"ls": "settings show", "show": "settings show", "create": "settings set", "set": "settings set",
                  "rm": "settings remove"},

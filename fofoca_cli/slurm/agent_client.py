@@ -11,6 +11,7 @@ import sys
 from _socket import AF_UNIX, SOCK_STREAM, socket  # importing `socket` takes longer than a request
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
+from itertools import batched
 from time import monotonic, sleep, time
 from typing import Any, cast
 lazy import pwd
@@ -139,6 +140,23 @@ class AgentClient(DocumentApi):
         listed = self._list_whole(query)
         self._truncated_at = self._headers.get(TRUNCATED)
         return self._with_all_tasks(listed, query)
+
+    def with_colleagues(self, **query: QueryValue) -> list[ListedJob]:
+        """Like `jobs`, with the public part of other users' unfinished jobs if the cluster shows them."""
+        own = self._list_whole(query)
+        is_public = "x-fofoca-public-queue" in self._headers
+        own = self._with_all_tasks(own, query)
+        if not is_public:
+            return own
+        missing = self.missing
+        ids = set(str(query.get("ids", "")).split(","))
+        others: list[ListedJob] = []
+        for batch in batched(sorted(ids), IDS_PER_REQUEST, strict=False):
+            listed = self.list_holders(others=1, owner=str(query.get("owner", "")) or None, ids=",".join(batch) or None)
+            others += cast("list[ListedJob]", listed)
+            missing = missing or self.missing
+        self.missing = missing
+        return own + others
 
     def job_pages(self, **query: QueryValue) -> Iterator[list[ListedJob]]:
         """Like `jobs`, but include any number of archived jobs. The first request is sent before this returns."""

@@ -35,6 +35,7 @@ from node.api.jobs import (
     advice,
     expected_starts,
     held_tasks,
+    holders,
     job_actions,
     job_list,
     job_results,

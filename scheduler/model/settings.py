@@ -292,6 +292,8 @@ class Policy(Setting, frozen=True, tag="policy"):
     """Whether new tasks must fit beside the measured usage of a Compose service without memory keys."""
     strict: bool | None = None
     """Whether `services` and `stop_grace_max_s` have strict defaults. If unset, they have in a new cluster."""
+    public_queue: bool = False
+    """Whether users see the owners, sizes, nodes and times of other users' unfinished jobs."""
 
 
 class Power(Setting, frozen=True, tag="power"):
@@ -350,6 +352,7 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "strict"): 11,
+    (Policy, "public_queue"): 11,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""
 

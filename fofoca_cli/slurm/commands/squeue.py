@@ -95,7 +95,8 @@ def _show(parsed: ParsedOptions) -> int:
         query["steps"] = 1
     elif not (as_json or wanted or parsed.get("sort")):
         query["fields"] = fields_for(field.column.header for field in fields)
-    jobs = agent.jobs(**query)
+    is_only_own = "me" in parsed or "steps" in parsed
+    jobs = agent.jobs(**query) if is_only_own else agent.with_colleagues(**query)
     missing = agent.missing
     if wanted and all(_has_expired(job) for job in jobs) and not _known(agent, wanted):
         print("slurm_load_jobs error: Invalid job id specified", file=sys.stderr)

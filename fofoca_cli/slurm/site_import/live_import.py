@@ -75,7 +75,7 @@ _ADVICE = {
     "topology.*": "set node.topology_file in each node's agent.toml",
     "mail.*": "set [notify] in each node's agent.toml",
     "rebootprogram": "a reboot runs power.off_program and then power.on_program",
-    "privatedata": "users always see only their own jobs",
+    "privatedata": "set public_queue in policy/default, without which users see only their own jobs",
 }
 
 

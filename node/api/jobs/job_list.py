@@ -43,6 +43,8 @@ from scheduler.queries.job_list import JobFilter, ShownTasks
 from scheduler.queries.job_rows import Row
 
 NEXT_HEADER = "x-next-after"
+PUBLIC_QUEUE = "X-Fofoca-Public-Queue"
+"""Present if GET /v1/holders has further jobs for the caller. It saves `squeue` a request on other clusters."""
 LIMIT_MAX = 100_000
 IDS_MAX = 1_000
 NAME = Parameter("name", "string", "only jobs with this name")
@@ -110,7 +112,7 @@ _decode_times = msgspec.json.Decoder(list[_Times]).decode
     Parameter("page_bytes", "integer", "only between nodes: end the list once it has this size", PAGE_BYTES),
     CACHE,
     responses=(ResponseType(list[JobSummaryDocument]),),
-    headers=(*HISTORY, "X-Next-After"),
+    headers=(*HISTORY, "X-Next-After", PUBLIC_QUEUE),
 )
 async def list_jobs(context: RequestContext) -> Response:
     """List the jobs of all home nodes that respond in time. The X-Fofoca-Missing header lists the other nodes."""
@@ -121,6 +123,8 @@ async def list_jobs(context: RequestContext) -> Response:
     fields = read_fields(context)
     if context.flag("steps"):
         _check_steps(job_filter, fields)
+    if context.services.policy.public_queue and not context.principal.operator:
+        context.headers[PUBLIC_QUEUE.lower()] = "1"
     if owner is None:
         return await _response(context, [])
     if homes := context.text("held"):
@@ -176,9 +180,13 @@ def list_request(context: RequestContext, **query: str) -> RequestContext:
 
 async def rows_by_id(context: RequestContext, ids: Sequence[int]) -> dict[int, bytes]:
     """Return the encoded rows of up to `IDS_MAX` jobs, except those that the caller may not see."""
-    request = list_request(context, ids=",".join(map(str, ids)))
-    rows = await _all_rows(request, _filter(request, request.owner_filter() or None))
+    rows = await listed_rows(list_request(context, ids=",".join(map(str, ids))))
     return {job_id: encoded for _, job_id, encoded in rows}
+
+
+async def listed_rows(request: RequestContext) -> list[Row]:
+    """Return the rows for a `list_request` of the caller's own jobs, or for any of an operator."""
+    return await _all_rows(request, _filter(request, request.owner_filter() or None))
 
 
 async def _response(context: RequestContext, rows: Sequence[Row]) -> Response:

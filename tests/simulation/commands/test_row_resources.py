@@ -133,7 +133,7 @@ def test_refusal_names_the_row_and_the_column(shell):
         assert (result.code, message in result.err) == (2, True), result.err
     assert "needs a table" in shell("submit", "--image", IMAGE, "--memory", "{size}", "--", "serve").err
     assert "with --array" in shell("submit", "--image", IMAGE, "--max-failures", "1", "--", "serve").err
-    assert not shell.api.list_jobs().json()
+    assert not shell.api().list_jobs().json()
 
 
 @with_shell
@@ -211,7 +211,7 @@ def test_failure_limit_counts_final_failures_across_a_restart_and_spares_running
     for command in (("job", "show"), ("events",)):
         assert "by --max-failures 2" in shell.ok(*command, job).out
     rerun = int(shell.ok("job", "rerun", job, "--failed").out)
-    assert shell.api.get_job(rerun).json()["asked"]["array"] == "1-2,4-6%2"
+    assert shell.api().get_job(rerun).json()["asked"]["array"] == "1-2,4-6%2"
 
 
 @with_shell
