@@ -1162,6 +1162,7 @@ class PolicyDocument(TypedDict):
     rebalance_moves_per_hour: int
     reserve_usage: bool
     strict: bool | None
+    public_queue: bool
 
 class PortDocument(TypedDict):
     protocol: str

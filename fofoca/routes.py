@@ -131,6 +131,9 @@ class _Routes(BaseApi):
     def put_file(self, digest, /, **query):
         return self.put(f"/v1/files/{segment(digest)}", None, **query)
 
+    def list_holders(self, /, **query):
+        return self.get("/v1/holders", **query)
+
     def list_host_names(self, /, **query):
         return self.get("/v1/host-names", **query)
 
