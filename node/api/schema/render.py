@@ -21,6 +21,7 @@ from node.api.schema.documents import (
     PortDocument,
     PreviousAttemptDocument,
     ResultDocument,
+    RowSizeDocument,
     TaskDocument,
     TermsDocument,
 )

@@ -12,7 +12,7 @@ def test_colleague_sees_who_holds_gpus_but_nothing_private_and_changes_nothing(s
     shell.start_cluster([HOST, GPU_HOST])
     ana = shell.with_token("ana")
     ben = shell.at("n2").with_token("ben")
-    options = ("--gpus", "{gpus}", "--time", "1h", "--name", "hush", "--env", "A=hush", "--label", "a=hush")
+    options = ("--gpus", "{gpus}", "--time", "1h", "--name", "hush", "--env", "A=hush", "--job-label", "a=hush")
     job = sweep(ana, "gpus,word 1,hush 1,hush 2,hush", *options, "--", "hush", "{word}")
     own = int(ben.ok("submit", "--image", IMAGE, "--hold", "--", "mine").out)
     shell.advance(10)
@@ -51,7 +51,7 @@ def test_colleague_sees_who_holds_gpus_but_nothing_private_and_changes_nothing(s
 @with_shell
 def test_squeue_forgets_a_job_five_minutes_after_its_end(shell):
     shell.start_cluster([HOST])
-    job = int(shell.ok("submit", "--image", IMAGE, "--", "true").out)
+    job = int(shell.ok("submit", "--image", IMAGE, "--", "exit", "0").out)
     shell.ok("job", "wait", job)
     assert shell.run(f"squeue -j {job}").code == 0
     shell.advance(310)

@@ -153,7 +153,7 @@ def test_row_grows_from_its_own_memory_and_keeps_its_size_after_a_restart(shell)
 @with_shell
 def test_ranges_of_short_rows_have_one_size(shell):
     shell.start_cluster([HOST, HOST])
-    job = sweep(shell, "mem" + " 16M 32M 48M" * 40, "--memory", "{mem}", "--", "true")
+    job = sweep(shell, "mem" + " 16M 32M 48M" * 40, "--memory", "{mem}", "--", "exit", "0")
     shell.ok("job", "wait", job)
     runs = [run for run in shell.cluster.runs() if run.job == job]
     expected = {index: (index - 1) % 3 * 16 + 16 for index in range(1, 121)}
