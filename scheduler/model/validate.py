@@ -60,6 +60,8 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         spec.argv,
         "The command must not contain NUL bytes.",
     )
+    if spec.row_sizes is not None:  # This comes first, because the job's own request is that of a row.
+        for_each_size(spec, _check_amounts)
     needs_full_check = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
     if needs_full_check:
         _check_resources(spec.request, spec.limit)
@@ -72,8 +74,6 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         _check_parts(spec)
         _check_project(spec)
     check_rows(spec)
-    if spec.row_sizes is not None:
-        for_each_size(spec, _check_amounts)
     return check_size(spec)
 
 

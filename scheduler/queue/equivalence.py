@@ -82,6 +82,8 @@ class QueuedJob(NamedTuple):
     rank: Rank
     eq_class: EquivalenceClass
     images: tuple[bytes, ...] = ()
+    has_sizes: bool = False
+    """Whether the job's other entries are other rows of a sweep, which this entry must not delay."""
 
     @property
     def key(self) -> int:

@@ -55,7 +55,7 @@ class NodeReservation(NamedTuple):
         """Return whether a job must not delay this hold."""
         if self.is_deferred and queued.eq_class.overtakes_deferred:
             return False
-        return self.rank < queued.rank and self.job != queued.job
+        return self.rank < queued.rank and (self.job != queued.job or queued.has_sizes)
 
 
 class BackfillReservation:

@@ -316,7 +316,7 @@ class SchedulingPass(Component):
 
     def _reason(self, entry: WaitlistEntry, placements: dict[str, int], *, is_backfill: bool) -> str:
         """Return the explanation of a placement. It is empty unless the job has a single waiting task or is a gang."""
-        job, _, eq_class, images = entry.queued
+        job, _, eq_class, images, _ = entry.queued
         if entry.pending.wanted != 1:
             return ""
         if eq_class.search:
@@ -330,7 +330,7 @@ class SchedulingPass(Component):
         return chosen_by_policy(self._view.policy, runners_up, eq_class.constraints, has_stages=self._view.has_stages)
 
     def _issue_tasks(self, fx: Effects, entry: WaitlistEntry, node: str, count: int, reason: str) -> None:
-        job, rank, eq_class, _ = entry.queued
+        job, rank, eq_class, *_ = entry.queued
         directive_id = self._directives.issue(
             fx,
             job,
@@ -354,7 +354,7 @@ class SchedulingPass(Component):
         self._directives.send(directive_id, entry.home, message)
 
     def _issue_gang(self, fx: Effects, entry: WaitlistEntry, placements: dict[str, int], reason: str) -> None:
-        job, rank, eq_class, _ = entry.queued
+        job, rank, eq_class, *_ = entry.queued
         tasks = dict.fromkeys(placements, entry.pending.per_node)
         shares = {}
         if search := eq_class.search:

@@ -249,7 +249,8 @@ class Waitlist(Component):
             # Rounding keeps equal jobs in one class while the offset of the wall clock varies.
             not_before_s = round(self._wall.to_monotonic(pending.not_before_unix_s), 1)
             eq_class = eq_class._replace(not_before_s=not_before_s, victims=())
-        return QueuedJob(pending.job, self._rank(pending, since_s, key), eq_class, pending.images)
+        rank_ = self._rank(pending, since_s, key)
+        return QueuedJob(pending.job, rank_, eq_class, pending.images, has_sizes=bool(pending.size_counts))
 
     def _enter_other_partitions(self, first: WaitlistEntry, since_s: float) -> None:
         job_id = first.pending.job

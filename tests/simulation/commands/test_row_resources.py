@@ -41,7 +41,7 @@ def test_each_row_is_placed_limited_charged_and_shown_at_its_own_size(shell):
     assert [run.host for run in shell.running(job) if run.allocation.id.index == 2] == ["n2"]
     assert sorted(shell.output("squeue -rh -o '%K %t %m %C %l'").splitlines()) == [
         "1 R 1G 1 1:00:00",
-        "2 R 2G 2 1:00",
+        "2 R 2G 2 0:30",
         "3 PD 3G 1 2:00:00",
     ]
     assert "1 row with mem=3, cores=1, gpus=1, limit=2h: " in shell.ok("job", "explain", job).out
@@ -143,7 +143,7 @@ def test_row_grows_from_its_own_memory_and_keeps_its_size_after_a_restart(shell)
     shell.advance(5)
     kill(shell, job, 2)
     assert sizes(shell, job) == {1: 1024, 2: 4096}
-    shell.cluster.hosts["n1"].kill_agent()
+    shell.cluster.hosts["n1"].crash()
     shell.start_hosts("n1")
     shell.advance(30)
     kill(shell, job, 1, oom=False)
@@ -173,7 +173,7 @@ def test_python_and_workflow_files_set_row_resources(shell):
     (shell.home / "rows.csv").write_text("mem\n48M\n96M\n")
     path = shell.home / "flow.toml"
     path.write_text(f'[jobs.fit]\nimage = "{IMAGE}"\ncommand = ["serve"]\neach-row = "rows.csv"\nmemory = "{{mem}}"\n')
-    step = json.loads(shell.ok("submit", "--json", "--file", path).out)["jobs"]["fit"]
+    step = json.loads(shell.ok("submit", "--json", "--file", path).out)["fit"]
     shell.advance(5)
     assert (sizes(shell, job), sizes(shell, step)) == ({1: 32, 2: 64}, {1: 48, 2: 96})
 
@@ -197,7 +197,7 @@ def test_failure_limit_counts_final_failures_across_a_restart_and_spares_running
     shell.advance(5)
     for index in (1, 1, 2):
         kill(shell, job, index)
-    shell.cluster.hosts["n1"].kill_agent()
+    shell.cluster.hosts["n1"].crash()
     shell.start_hosts("n1")
     shell.advance(30)
     assert sorted(sizes(shell, job)) == [2, 3]
