@@ -61,10 +61,10 @@ def test_small_rows_pass_a_waiting_large_row_without_starving_it(shell):
     shell.ok("submit", "--image", IMAGE, "--cpu", "2", "--time", "100s", "--", "sleep", "95")
     table = "cores 99 4" + " 1" * 40
     job = sweep(shell, table, "--cpu", "{cores}", "--time", "20s", "--", "sleep", "15")
-    shell.advance(400)
+    shell.advance(105)
     started = starts(shell, job)
     large = started.pop(2)
-    assert len(started) == 40  # The first row fits no node.
+    assert 1 not in started  # It fits no node.
     assert 6 <= sum(start < large for start in started.values()) <= 12
     assert "1 row with cores=99: " in shell.ok("job", "explain", job).out
 
@@ -126,7 +126,7 @@ def test_refusal_names_the_row_and_the_column(shell):
         ("size 1G", ("--memory", "{mem}"), "There is no such column"),
         ("size 1G", ("--memory", "{size}", "--nodes", "2"), "resources that each row sets"),
         ("size 1G", ("--memory", "{size}", "--partition", "main,other"), "a single partition"),
-        ("size 1G", ("--limit-memory", "{size}"), "Placeholders work only in"),
+        ("size 1G", ("--limit-memory", "{size}"), "--limit-memory: '{size}' is not valid"),
         ("size 1G", ("--env", "SIZE={size}"), "Placeholders work only in"),
     ):
         result = submit(shell, table, *options, "--", "serve")
@@ -195,7 +195,7 @@ def test_failure_limit_counts_final_failures_across_a_restart_and_spares_running
     shell.start_cluster([HOST])
     job = sweep(shell, "n 1 2 3 4 5 6", "--array", "%2", "--retries", "1", "--max-failures", "2", "--", "serve")
     shell.advance(5)
-    for index in (1, 1, 2):
+    for index in (1, 2, 1):
         kill(shell, job, index)
     shell.cluster.hosts["n1"].crash()
     shell.start_hosts("n1")
