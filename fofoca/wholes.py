@@ -23,8 +23,7 @@ def ids_of(accepted: NamedJobsDocument) -> list[int]:
 
 def missing_runs(job: JobDocument) -> list[WarningText]:
     """Return a warning if a response to `reruns=1` has only one run, although another could change the result."""
-    is_settled = job["state"] in ("pending", "running", "succeeded") and not job.get("asked", {}).get("array")
-    if "runs" in job or is_settled:
+    if "runs" in job or (job["state"] in ("pending", "running", "succeeded") and not job["asked"].get("array")):
         return []
     text = f"reruns of job {job['id']} are not included, because its home node is unreachable or runs release 0.10"
     return [as_advice(text)]

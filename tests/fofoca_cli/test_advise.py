@@ -41,10 +41,7 @@ def test_empty_advice_is_explained(fofoca: Callable[..., Any], agent: Any) -> No
     young = {**ROW, "ask_cpu_milli": None, "ask_memory_bytes": None}
     agent.prepare("GET", "/v1/advice", ApiResponse(200, {"x-fofoca-missing": "n3"}, b"[]"), [young])
     done = fofoca("advise")
-    assert (
-        done.out
-        == "No recommendations: no running job has been measured yet. For a finished job, run `fofoca job show ID`.\n"
-    )
+    assert done.out == "No recommendations: no running job has been measured yet. For a finished job, add its ID.\n"
     assert "No response from n3" in done.err
     assert fofoca("advise").out == "No recommendations: 1 of 1 jobs have run for less than an hour\n"
 

@@ -20,7 +20,7 @@ def piece(data: bytes, end: int, ended: bool) -> ApiResponse:
 
 @pytest.fixture
 def one_task(agent: Any) -> Any:
-    agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0}]})
+    agent.prepare("GET", "/v1/jobs/1", {"id": 1, "runs": [], "tasks": [{"index": 0}]})
     return agent
 
 
@@ -37,7 +37,7 @@ def test_stdout_is_printed_before_stderr(fofoca: Callable[..., Any], one_task: A
 
 
 def test_lines_of_several_tasks_are_prefixed(fofoca: Callable[..., Any], agent: Any) -> None:
-    agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 3}, {"index": 4}]})
+    agent.prepare("GET", "/v1/jobs/1", {"id": 1, "runs": [], "tasks": [{"index": 3}, {"index": 4}]})
     responses = [piece(b"one\ntw", 6, False), piece(b"o", 7, True), piece(b"", 0, True), piece(b"x\n", 2, True)]
     agent.prepare("GET", "/v1/jobs/1/logs", *responses, piece(b"", 0, True))
     assert fofoca("logs", "1").out == "[3] one\n[3] two\n[4] x\n"
@@ -49,6 +49,7 @@ def test_follow_stops_when_task_finishes(fofoca: Callable[..., Any], one_task: A
 
 
 def test_single_array_task_is_requested_directly(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare("GET", "/v1/jobs/1.3", {"id": 1, "runs": [], "tasks": [{"index": 3}]})
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"x", 1, True))
     assert fofoca("logs", "1", "--task", "3", "--stderr").out == "x"
     assert agent.requests[1][2] == {
@@ -209,7 +210,9 @@ def test_tail_covers_both_streams(fofoca: Callable[..., Any], one_task: Any) -> 
 
 def test_task_that_never_ran_prints_reason(fofoca: Callable[..., Any], agent: Any) -> None:
     reason = "the image has no command nosuch"
-    agent.prepare("GET", "/v1/jobs/1", {"tasks": [{"index": 0, "state": "failed", "reason": reason}]})
+    agent.prepare(
+        "GET", "/v1/jobs/1", {"id": 1, "runs": [], "tasks": [{"index": 0, "state": "failed", "reason": reason}]}
+    )
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"", 0, True))
     assert fofoca("logs", "1").err == f"fofoca: Task 0 has no output: {reason}\n"
 

@@ -106,3 +106,16 @@ def test_commands_of_both_releases_work_with_agents_of_both(agents, released_cod
     assert "runs release 0.10" in new_command(*limits, old.url).err
     assert old.get("/v1/settings/user") == []
     new_command.ok(*limits, new.url)
+
+
+@releases(released.PREVIOUS)
+def test_commands_warn_that_a_released_home_covers_only_one_run(agents, released_code):
+    start_all(agents, released_code)
+    old = agents["n1"]
+    command = CommandLine("", {"FOFOCA_TOKEN": old.token, "FOFOCA_API": old.url})
+    jobs = [command.ok("submit", "--hold", "--", "true").out.strip() for _ in range(3)]
+    for ids in (jobs[:1], jobs[1:]):
+        assert "reruns were not included" in command.ok("job", "cancel", *ids).err
+    waited = command("job", "wait", *jobs)
+    assert (waited.code, waited.err.count("are not included")) == (1, 3)
+    assert "warning" not in command("job", "wait", "--this-run", jobs[0]).err
