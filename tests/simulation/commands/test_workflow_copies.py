@@ -27,7 +27,7 @@ def directories(shell: Shell, job: int) -> list[Path]:
 
 def files(directory: Path) -> dict[str, str]:
     contents = {str(path.relative_to(directory)): path for path in directory.rglob("*") if path.is_file()}
-    return {name: path.read_text() for name, path in contents.items() if name[0] != "." and name != "flow.toml"}
+    return {name: path.read_text() for name, path in contents.items() if not name.startswith((".", "flow.", "fofoca-"))}
 
 
 def write(directory: Path, contents: dict[str, str]) -> None:
@@ -73,10 +73,8 @@ def test_step_sees_each_file_once_and_returns_only_its_own(shell: Shell) -> None
 @with_shell
 def test_diamond_leaves_the_files_of_a_local_run(shell: Shell, ancestors_max: int, order: int, monkeypatch) -> None:
     monkeypatch.setattr(needs, "ANCESTORS_MAX", ancestors_max)
-    steps = (
-        '[jobs.a]\n[jobs.b]\nneeds = "a"\n[jobs.c]\nneeds = "a"\n[jobs.d]\nneeds = ["b", "c"]\n[jobs.e]\nneeds = "d"'
-    )
-    a, b, c, d, e = jobs = submit(shell, steps)
+    graph = {"a": "", "b": "a", "c": "a", "d": "bc", "e": "d"}
+    a, b, c, d, e = jobs = submit(shell, "".join(f"[jobs.{name}]\nneeds = {[*graph[name]]}\n" for name in graph))
     run_step(shell, a, dict.fromkeys(("kept", "changed", "deleted", "touched"), "a"))
     (directory,) = directories(shell, b)
     times = (directory / "changed").stat()
