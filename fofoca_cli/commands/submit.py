@@ -17,7 +17,7 @@ lazy from fofoca_cli.commands.schedule import create, summary
 lazy from fofoca_cli.workflow_file import submit_workflow
 
 
-@click.command(cls=job.JobCommand)
+@click.command(cls=job.SubmitCommand)
 @job.options
 @click.option("--file", "workflow", metavar="FILE", type=click.Path(), help="Submit the workflow in this TOML file.")
 @click.option(

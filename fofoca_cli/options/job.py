@@ -179,6 +179,13 @@ class JobCommand(click.Command):
         return rest
 
 
+class SubmitCommand(JobCommand):
+    """A command for batch jobs, which rarely need ports or volumes."""
+
+    only_in_full_help = (*JobCommand.only_in_full_help, "publish", "volume")
+    also_in_short_help = (*JobCommand.also_in_short_help, "dependency", "checkpoint_every")
+
+
 def _take_image_argument(context: click.Context) -> None:
     given = context.params
     if given["image"] or given["args"] or not given["command"]:

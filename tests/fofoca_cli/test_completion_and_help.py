@@ -126,6 +126,8 @@ def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
     assert "--help-all" in short
     assert f"\n  fofoca {command} " in short, "the help has examples"
     assert ("--swap" in short, "--swap" in full) == (False, True)
+    if command == "submit":
+        assert ("--dependency" in short, "--checkpoint-every" in short, "--volume" in short) == (True, True, False)
 
 
 WITHOUT_JSON = """
