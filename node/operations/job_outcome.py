@@ -55,4 +55,7 @@ def _describe_task(task: TaskDocument) -> str:
         reason = f"exit code {task['exit_code']}"
     else:
         reason = task["state"]
-    return f"task {task['index']}{where}: {printable(reason)}"
+    lines = result.get("last_lines", "").splitlines() if result else []
+    # An exit code alone would suggest that the user's program has failed, although it may never have started.
+    refusal = next((f" ({line})" for line in reversed(lines) if line.startswith("srun: error: ")), "")
+    return f"task {task['index']}{where}: {printable(reason + refusal)}"

@@ -70,6 +70,11 @@ def main(arguments: Sequence[str]) -> int:
         return 0
     if not components[-1].words:
         raise OptionError("fatal: No command given to execute.")
+    if "FOFOCA_SAME_COMMAND" in os.environ:
+        raise OptionError(
+            "error: Each task of this job would start its own step. Put srun in a script, and run "
+            '`fofoca submit job.sh` or set script = "job.sh" in the workflow.'
+        )
     if not job:
         return _in_new_job(components)
     for component in components:  # A step runs in its job, whichever cluster SLURM_CLUSTERS names.

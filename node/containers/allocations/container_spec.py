@@ -320,6 +320,7 @@ def _gang_environment(allocation: Allocation) -> dict[str, str]:
         "FOFOCA_TASKS_PER_NODE": str(len(local_ranks)),
         **({"FOFOCA_PEERS": ",".join(peers)} if gang.size <= LISTED_PEERS_MAX else {}),
         "FOFOCA_NODES": ",".join(allocation.gang_nodes),
+        **({"FOFOCA_SAME_COMMAND": "1"} if gang.size > 1 and not allocation.spec.has_leader else {}),  # for srun
         # A batch script starts its own ranks, which would all inherit those of the script.
         **({} if allocation.spec.has_leader else _torch_environment(allocation, gang, local_ranks)),
     }

@@ -408,7 +408,8 @@ static int is_inside_job(void) {
 static int run_here(int count, char **arguments) {
     int all = count_nodes(), here = env_number("FOFOCA_NODE_PLACE", 0);
     struct share share = {.node = here};
-    if (!is_inside_job() || !is_simple(count, arguments)) {
+    /* fofoca-slurm refuses a step that every member of a gang would start. */
+    if (getenv("FOFOCA_SAME_COMMAND") || !is_inside_job() || !is_simple(count, arguments)) {
         exec_full_srun(arguments);
     }
     if (all > 1 && (nodes_requested > 1 || (!nodes_requested && self.tasks > 1))) {
