@@ -10,7 +10,6 @@ from pathlib import Path
 from fofoca import local_system
 
 _SHELLS = ("sh", "ash", "bash")
-_INTERPRETER = re.compile(r"python[\d.]*|sh|ash|bash|Rscript|perl|ruby|julia|node")
 _PUNCTUATION = "();<>|&`\n"
 _SEPARATOR = re.compile(r"[();|&`\n]+")
 _BEFORE_PROGRAM = re.compile(r"if|then|elif|else|while|until|do|exec|env|time|timeout|nice|nohup|[!{]|[-\d].*|\w+=.*")
@@ -61,14 +60,6 @@ def absolute_paths(command: Sequence[str], directory: os.PathLike[str]) -> list[
     """Return the words of a command and the values of its options that are absolute paths in `directory`."""
     values = (word.rpartition("=")[2] for words in _simple_commands(command) for word in words)
     return [value for value in values if f"{value}/".startswith(os.path.join(directory, ""))]
-
-
-def program_file(command: Sequence[str]) -> str:
-    """Return the path without which a command cannot start: its program, or its interpreter's script. It can be ""."""
-    words = next((words for words in _simple_commands(command) if words and words != [command[0]]), list(command))
-    if words and _INTERPRETER.fullmatch(os.path.basename(words[0])):
-        return next((posixpath.normpath(word) for word in words[1:] if word != "-u"), "")
-    return posixpath.normpath(words[0]) if words and "/" in words[0] else ""
 
 
 def _is_shell_command(command: Sequence[str]) -> bool:

@@ -159,13 +159,13 @@ class Operations:
 
     def upload(self, body: Mapping[str, Any], base: LocalPath = ".", sync: bool = False) -> Operation[dict[str, Any]]:
         """Upload the local paths in the body of a job or workflow, and return the body with their digests instead."""
-        if not sync and not any(job.get("files", {}).get("uploads") for job in submitter.jobs_of(body)):
+        if not sync and not any(map(submitter.has_files, submitter.jobs_of(body))):
             return dict(body)
         return (yield from self._transfer(submitter.with_uploads, body=body, directory=base, sync=sync))
 
     def described(self, body: Mapping[str, Any], base: LocalPath = ".") -> Mapping[str, Any]:
         """Return the body of a job or workflow with its submitter, if a node can use that."""
-        if self._is_local and not all(job.get("image") for job in submitter.jobs_of(body)):
+        if self._is_local and not submitter.has_images(body):
             return submitter.with_submitter(body, base)
         return body
 

@@ -11,7 +11,7 @@ from fofoca.local_system import current_umask, is_in_private_directory
 from fofoca.transport.agents import AgentAddress, Agents
 from fofoca.warning_kinds import as_advice
 lazy from fofoca.archives import upload_name
-lazy from fofoca.command_words import named_paths, program_file, programs
+lazy from fofoca.command_words import named_paths, programs
 lazy from fofoca.files import Progress, Warn, upload
 lazy from fofoca.sync import with_directory
 
@@ -28,6 +28,12 @@ def is_local(addresses: Iterable[AgentAddress]) -> bool:
 def jobs_of(body: Mapping[str, Any]) -> list[dict[str, Any]]:
     """Return the jobs in the body of a job, a schedule or a workflow."""
     return [step["job"] for step in body["jobs"].values()] if "jobs" in body else [dict(body)]
+
+
+def has_images(body: Mapping[str, Any]) -> bool:
+    """Return whether all jobs of a body have chosen an image. A batch script has the image `host` by default."""
+    defaults = (job.get("image") == "host" and "text" in job.get("script", ()) for job in jobs_of(body))
+    return all(job.get("image") for job in jobs_of(body)) and not any(defaults)
 
 
 def with_jobs(body: Mapping[str, Any], jobs: list[dict[str, Any]]) -> dict[str, Any]:
@@ -71,7 +77,7 @@ def needs_directory(body: Mapping[str, Any], problem: ApiProblem) -> bool:
 def amended(agents: Agents, body: Mapping[str, Any], warn: Warn, progress: Progress | None = None) -> dict[str, Any]:
     """Return the body to submit after a refusal for which `needs_directory` is true."""
     jobs = jobs_of(body)
-    needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not _has_files(job)]
+    needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not has_files(job)]
     directory = body["submitter"]["directory"]
     synced = with_directory(agents, [jobs[index] for index in needy], directory, warn, progress, is_automatic=True)
     for index, job in zip(needy, synced, strict=True):
@@ -79,30 +85,34 @@ def amended(agents: Agents, body: Mapping[str, Any], warn: Warn, progress: Progr
     return with_jobs(body, jobs)
 
 
-def _has_files(job: Mapping[str, Any]) -> bool:
+def has_files(job: Mapping[str, Any]) -> bool:
     return any(map(job.get("files", {}).get, ("uploads", "artifacts", "inputs")))
 
 
-def _lacks_program(job: Mapping[str, Any], directory: str | os.PathLike[str], warn: Warn) -> bool:
-    """Return whether a command without an image needs the directory, because its uploads omit its local program.
-
-    Any other local file that it names can be an output, so that only causes a warning.
-    """
-    files = job.get("files", {})
-    if job.get("image") or "script" in job or files.get("inputs") or not (job.get("argv") and _has_files(job)):
-        return False
-    provided = [*(upload_name(path, directory) for path in files.get("uploads", ())), *files.get("artifacts", ())]
-    missing = [
+def _absent_files(job: Mapping[str, Any], directory: str | os.PathLike[str], produced: Iterable[str]) -> list[str]:
+    """Return the local files that a command names, but that its work directory lacks. It may only write them."""
+    uploads = [upload_name(path, directory) for path in job.get("files", {}).get("uploads", ())]
+    provided = [*uploads, *produced]
+    return [
         path
-        for path in named_paths(job["argv"], directory)
+        for path in named_paths(job.get("argv", ()), directory)
         if os.path.isfile(os.path.join(directory, path))
         and not any(name in ("", path) or fnmatchcase(path, name) or path.startswith(f"{name}/") for name in provided)
     ]
-    if program_file(job["argv"]) in missing:
-        return True
-    for path in missing:
-        warn(as_advice(f"{path} is not among the uploads. If the job reads it, add --sync"))
-    return False
+
+
+def _warn_about_absent_files(body: Mapping[str, Any], directory: str | os.PathLike[str], warn: Warn) -> None:
+    """Name the files that a job without an image would have found, if it did not start in a work directory."""
+    steps = body.get("jobs") or {"": {"job": body}}
+    for name, step in steps.items():
+        job = step["job"]
+        sources = (job, *(steps[needed]["job"] for needed in step.get("needs", ())))
+        produced = [path for source in sources for path in source.get("files", {}).get("artifacts", ())]
+        if job.get("image") or job.get("files", {}).get("inputs") or not (produced or has_files(job)):
+            continue
+        subject = f"step {name}" if name else "the job"
+        for path in _absent_files(job, directory, produced):
+            warn(as_advice(f"{path} is not among the uploads. If {subject} reads it, upload it or add --sync"))
 
 
 def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str]) -> None:
@@ -134,9 +144,9 @@ def with_uploads(
     for job in jobs:
         if sync or job.get("files", {}).get("uploads"):
             _check_line_endings(job.get("argv", ()), directory)
-    is_automatic = not sync and _lacks_program(body, directory, warn)
-    if sync or is_automatic:
-        return with_jobs(body, with_directory(agents, jobs, directory, warn, progress, is_automatic=is_automatic))
+    if sync:
+        return with_jobs(body, with_directory(agents, jobs, directory, warn, progress))
+    _warn_about_absent_files(body, directory, warn)
     paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
     digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))
     for index, job in enumerate(jobs):

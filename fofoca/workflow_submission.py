@@ -1,6 +1,6 @@
 """Submit a workflow from Python, and build the package environments of its steps."""
 
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -12,6 +12,7 @@ from fofoca.errors import InvalidArgument
 from fofoca.job_body import job_body
 from fofoca.operations import LocalPath, Operations, warn_caller
 from fofoca.routes import API
+from fofoca.step_scripts import read_scripts, script_of
 from fofoca.steps import Blocking, Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import relayed
@@ -28,14 +29,17 @@ def submit_workflow(
     else:
         steps = yield Blocking(partial(read_workflow, workflow))
         base = Path(workflow).parent
+    scripts = yield Blocking(lambda: {name: words for name, step in steps.items() if (words := script_of(step, base))})
     bodies = {}
     for name, step in steps.items():
         try:
             options = {key.replace("-", "_"): value for key, value in step.options.items()}
             options |= {key: with_base(options[key], base) for key in options.keys() & {"secret", "config"}}
-            bodies[name] = job_body(step.command, options)
+            bodies[name] = job_body(() if name in scripts else step.command, options)
         except InvalidArgument as error:
             raise WorkflowError(f"jobs.{name}: {error}") from None
+    if scripts:
+        bodies |= yield from _script_bodies(operations, scripts, bodies, base)
     body = yield from operations.upload(workflow_body(steps, bodies), base)
     body = yield from with_step_packages(operations, body, steps, base)
 
@@ -48,6 +52,20 @@ def submit_workflow(
     for text in submitted.get("warnings", ()):
         warn_caller(relayed(text))
     return submitted
+
+
+def _script_bodies(
+    operations: Operations, scripts: Mapping[str, Sequence[str]], bodies: Mapping[str, Any], base: Path
+) -> Operation[dict[str, Any]]:
+    """Return the bodies of the steps that are batch scripts. `bodies` has the fields that override their directives."""
+    responses = {}
+    for request in (API.get_identity(), API.list_settings_of_kind("partition")):
+        responses[request.target] = yield from operations.fetch(request)
+    steps = {name: {"words": words, "job": bodies[name]} for name, words in scripts.items()}
+    response = yield Blocking(partial(read_scripts, {"responses": responses, "steps": steps}, base))
+    for text in response["warnings"]:
+        warn_caller(relayed(text))
+    return dict(response["jobs"])
 
 
 def with_step_packages(

@@ -1,10 +1,11 @@
 """Read workflow files, submit workflows, and rerun finished jobs.
 
 A workflow file is TOML with one `[jobs.NAME]` table per step and an optional `[defaults]` table. The keys are
-`command`, `needs`, `pip` and the options of `fofoca submit`.
+`command` or `script`, `needs`, `pip` and the options of `fofoca submit`.
 """
 
 import os
+import shlex
 import tomllib
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
@@ -34,6 +35,8 @@ class Step(NamedTuple):
     """The values of the job's options, by their command-line names without the leading dashes."""
     pip: tuple[str, ...] = ()
     """The Python packages and requirements files that the command needs."""
+    script: tuple[str, ...] = ()
+    """The path and the arguments of the batch script that runs instead of a command."""
 
 
 def read_workflow(path: str | os.PathLike[str]) -> dict[str, Step]:
@@ -54,7 +57,7 @@ def parse_workflow(document: Mapping[str, Any]) -> dict[str, Step]:
     if not isinstance(tables, dict) or not tables:
         raise WorkflowError("The workflow has no jobs. Add a [jobs.NAME] table for each step.")
     defaults = _options("defaults", document.get("defaults", {}))
-    steps = {name: _step(f"jobs.{name}", defaults | _options(f"jobs.{name}", table)) for name, table in tables.items()}
+    steps = {name: _step(f"jobs.{name}", defaults, _options(f"jobs.{name}", table)) for name, table in tables.items()}
     for name, step in steps.items():
         for dependency in step.needs:
             if dependency in steps:
@@ -83,7 +86,12 @@ def _options(location: str, table: object) -> dict[str, Any]:
     return options
 
 
-def _step(location: str, options: dict[str, Any]) -> Step:
+def _step(location: str, defaults: dict[str, Any], own: dict[str, Any]) -> Step:
+    programs = {"command", "script"}
+    options = {key: value for key, value in defaults.items() if key not in programs or programs.isdisjoint(own)} | own
+    if programs <= options.keys():
+        raise WorkflowError(f"{location}: A step cannot have both `command` and `script`. Remove one of them.")
+    script = _script(f"{location}.script", options.pop("script")) if "script" in options else ()
     if "name" in options:
         raise WorkflowError(f"{location}.name: A job is named after its step. Remove this key.")
     command = options.pop("command", [])
@@ -96,8 +104,18 @@ def _step(location: str, options: dict[str, Any]) -> Step:
     pip = options.pop("pip", [])
     packages = (pip,) if isinstance(pip, str) else _strings(f"{location}.pip", pip)
     if packages and not words:
-        raise WorkflowError(f"{location}.pip: The packages need a command. Add `command` to the step.")
-    return Step(words, dependencies, options, packages)
+        raise WorkflowError(f"{location}.pip: The packages need a command. Give the step a `command`, and no `script`.")
+    return Step(words, dependencies, options, packages, script)
+
+
+def _script(location: str, value: object) -> tuple[str, ...]:
+    try:
+        words = tuple(shlex.split(value)) if isinstance(value, str) else _strings(location, value)
+    except ValueError:
+        words = ()
+    if not words or not words[0] or any("\0" in word for word in words):
+        raise WorkflowError(f'{location}: {value!r} is not valid. Use a path with arguments, as in "job.sh 10".')
+    return words
 
 
 def _strings(location: str, value: object) -> tuple[str, ...]:

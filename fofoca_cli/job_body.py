@@ -34,8 +34,8 @@ lazy from fofoca.failover import Failover
 lazy from fofoca.operations import Operations
 lazy from fofoca.sync import inherited_inputs
 lazy from fofoca_cli.command_mistakes import check_program, missing_image
-lazy from fofoca_cli.options.rows import check_options, spelled_as_in
-lazy from fofoca_cli.options.script import script_body
+lazy from fofoca_cli.options.rows import check_options, spell_columns
+lazy from fofoca_cli.options.script import connected_site, script_body
 lazy from fofoca_cli.progress import transfer_progress
 lazy from fofoca_cli.slurm.options.directives import is_script
 lazy from fofoca_cli.slurm.options.request import environment as exported
@@ -147,8 +147,7 @@ def _with_packages(body: dict[str, Any], pip: tuple[str, ...]) -> dict[str, Any]
 
 def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[str, Any]:
     """Upload the local paths of a job or workflow, which start at `directory`, and return the body with digests."""
-    files = [job.get("files", {}) for job in submitter.jobs_of(body)]
-    if not sync and not any(part.get("uploads") or part.get("artifacts") for part in files):
+    if not sync and not any(map(submitter.has_files, submitter.jobs_of(body))):
         return body
     with transfer_progress("uploading") as progress:
         return submitter.with_uploads(connect.agents(), body, directory, print_warning, progress, sync=sync)
@@ -157,15 +156,11 @@ def with_uploads(body: dict[str, Any], directory: Path, *, sync: bool) -> dict[s
 def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
     """Return the request body for a command, or for the batch script that the command names."""
     context = click.get_current_context()
-    if context.meta.get(DASHES, True) or options["args"]:
-        file = None
-    else:
-        file = _find_script(command)
     if not command and not options["image"]:
         raise click.UsageError(
             "No command to run. Add the command after --, or use an --image that has a default command.", context
         )
-    if file is None:
+    if context.meta.get(DASHES, True) or options["args"] or not _names_script(command):
         body = body_of(command, options)
         # An upload, a volume or an earlier job can provide the program.
         is_local = body.keys().isdisjoint(("image", "files", "script", "queueing", "rows"))
@@ -173,13 +168,15 @@ def build_submission(command: tuple[str, ...], options: dict[str, Any]) -> dict[
         if is_assignment or (is_local and not context.meta.get(DASHES, True)):
             check_program(command)
     else:
-        body = _with_script(file, command[1:], options)
+        typed = body_of((), options)
+        body = script_body(command, typed, connected_site(), export=options["export"], strict=options.get("strict"))
     reject_empty_values(context, options)
-    _check_shared_output(body)
+    check_shared_output(body)
     return body
 
 
-def _check_shared_output(body: Mapping[str, Any]) -> None:
+def check_shared_output(body: Mapping[str, Any]) -> None:
+    """Ask or refuse if all tasks of an array would write to one file."""
     script = body.get("script", {})
     if body.keys().isdisjoint(("array", "rows")) or script.get("append"):
         return
@@ -207,39 +204,15 @@ def errors_with_option_names(command: tuple[str, ...] = (), body: Mapping[str, A
         raise with_option_names(problem, option_names) from None
 
 
-def _find_script(words: tuple[str, ...]) -> Path | None:
-    """Return the path of the script that the first argument names, or None if the arguments are a plain command."""
-    if not words:
-        return None
-    path = Path(words[0])
+def _names_script(words: tuple[str, ...]) -> bool:
+    """Return whether the first argument is the path of a script."""
+    if not words or not os.path.isfile(words[0]):
+        return False
     try:
-        if not path.is_file():
-            return None
-        with path.open("rb") as file:
-            return path if is_script(file.read(16)) else None
+        with open(words[0], "rb") as file:
+            return is_script(file.read(16))
     except OSError:
-        return None
-
-
-def _with_script(file: Path, arguments: tuple[str, ...], options: dict[str, Any]) -> dict[str, Any]:
-    """Return the request body built from a script's directives. Command-line options override the directives."""
-    typed = body_of((), options)
-    body = script_body(
-        file,
-        arguments,
-        options["export"],
-        typed.get("script", {}),
-        bool(options.get("strict")),
-        partition=typed.get("queueing", {}).get("partition", ""),
-        memory_bytes=typed.get("memory_bytes"),
-        is_exclusive=typed.get("queueing", {}).get("exclusive", False),
-        has_size=not typed.keys().isdisjoint(("cpu_milli", "extra", "gang", "limit", "limits")),
-    )
-    for name, value in typed.items():
-        body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
-    if "rows" in body:
-        _spell_columns(body["rows"], (*arguments, body["script"]["text"]))
-    return body
+        return False
 
 
 def body_of(command: tuple[str, ...], options: Mapping[str, Any]) -> dict[str, Any]:
@@ -320,14 +293,10 @@ def _adjust_dependent_fields(options: Mapping[str, Any], body: dict[str, Any]) -
         name = "health-host" if "host" in http else "health-status"
         raise InvalidValue(name, options[parameter(name)], "This option requires --health-http.")
     if "rows" in body:
-        _spell_columns(body["rows"], body.get("argv") or body.get("arguments", ()))
+        spell_columns(body["rows"], body.get("argv") or body.get("arguments", ()))
         check_options(options, body["rows"]["columns"], " ".join(body.get("argv", ())))
     if "script" in body:
         body["script"] = {"directory": linux_path(os.getcwd()), "umask": current_umask(), **body["script"]}
-
-
-def _spell_columns(rows: dict[str, Any], words: Iterable[str]) -> None:
-    rows["columns"] = spelled_as_in((*words, *rows.get("resources", {}).values()), rows["columns"])
 
 
 def reject_empty_values(context: click.Context, options: dict[str, Any]) -> None:

@@ -1,19 +1,23 @@
 """Submit the workflow file of `fofoca submit --file`. Every step is validated before any file is uploaded."""
 
 import contextlib
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, cast
 
 import click
 
+from fofoca import submitter
 from fofoca.documents import NamedJobsDocument, WorkflowBody
+from fofoca.step_scripts import script_of
 from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, workflow_body
 from fofoca_cli import job_body
+from fofoca_cli.options.script import connected_site, script_body
 from fofoca_cli.options.service_file import long_options, option_value
+from fofoca_cli.slurm.site_settings import Site
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
-from node.base.errors import ApiProblem, InvalidValue
+from node.base.errors import ApiProblem, Conflict, InvalidValue
 from node.base.notation.toml_files import read_toml
 from node.config.section import unknown_key
 from scheduler.text_encoding import BadText
@@ -38,12 +42,13 @@ def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = Non
         raise CommandError(f"{path}: {error}") from None
     agents = connect.agents()
     directory = Path(path).parent
+    site = connected_site()
     with contextlib.chdir(directory):
-        jobs = {name: _step_body(f"{path}: jobs.{name}", step, given) for name, step in steps.items()}
+        jobs = {name: _step_body(f"{path}: jobs.{name}", step, given, site) for name, step in steps.items()}
     body = job_body.with_uploads(dict(workflow_body(steps, jobs)), directory, sync=given["sync"])
     if any(step.pip for step in steps.values()):
         body = _with_packages(path, body, steps)
-    if not all(job.get("image") for job in jobs.values()):
+    if not submitter.has_images(body):
         body = job_body.with_submitter(body, directory)
     strict = 1 if given["strict"] else None
 
@@ -72,7 +77,7 @@ def _with_packages(path: str, body: dict[str, Any], steps: Mapping[str, Step]) -
         raise CommandError(f"{path}: {error}") from None
 
 
-def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str, Any]:
+def _step_body(location: str, step: Step, given: Mapping[str, Any], site: Site) -> dict[str, Any]:
     context = click.get_current_context()
     values = dict(given)
     allowed = given.keys() - {"strict", "export", "name", "sync"}
@@ -82,16 +87,31 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any]) -> dict[str,
             if key == "sync":
                 raise CommandError(f"{location}: 'sync' applies to all steps. Remove it, and submit with --sync.")
             if key not in options:
-                valid_keys = ["command", "needs", "pip", "artifacts", *options]
+                valid_keys = ["command", "script", "needs", "pip", "artifacts", *options]
                 raise CommandError(f"{location}: {key!r} is not valid. {unknown_key(key, valid_keys)}")
             option = options[key]
             values[option.name or ""] = option.type_cast_value(context, option_value(location, key, value, option))
         job_body.reject_empty_values(context, values)
-        body = job_body.body_of(step.command, values)
+        script = script_of(step, Path())
+        body = job_body.body_of(() if script else step.command, values)
+        if script:
+            body = script_step_body(location, script, body, site, strict=given["strict"])
     except click.BadParameter as error:
         raise CommandError(f"{location}: {error.format_message()}") from None
     except InvalidValue as error:
         raise CommandError(f"{location}: {error}") from None
     if not step.command and not body.get("image"):
-        raise CommandError(f"{location} has no command. Add `command`, or an `image` that has a default command.")
+        raise CommandError(f"{location} has no command. Add `command`, `script`, or an `image` with a default command.")
+    return body
+
+
+def script_step_body(
+    location: str, words: Sequence[str], typed: Mapping[str, Any], site: Site, **options: Any
+) -> dict[str, Any]:
+    """Like `script_body`, but errors name the step."""
+    try:
+        body = script_body(words, typed, site, **options)
+        job_body.check_shared_output(body)
+    except (CommandError, Conflict, InvalidValue) as error:
+        raise CommandError(f"{location}: {error}") from None
     return body

@@ -1,5 +1,6 @@
 """`fofoca slurm`: install Slurm-compatible commands, and import a Slurm site's configuration."""
 
+import json
 import os
 import sys
 from pathlib import Path
@@ -16,6 +17,7 @@ from node.host.slurm_commands import SLURM_COMMANDS
 lazy from fofoca_cli.commands.settings import format_fields
 lazy from fofoca_cli.slurm import settings_writer
 lazy from fofoca_cli.slurm.associations import AccountTree
+lazy from fofoca_cli.slurm.site_settings import Site
 lazy from fofoca_cli.slurm_import import (
     format_differences,
     import_risks,
@@ -23,6 +25,7 @@ lazy from fofoca_cli.slurm_import import (
     site_settings,
 )
 lazy from fofoca_cli.support.risk_prompt import TERMINAL
+lazy from fofoca_cli.workflow_file import script_step_body
 lazy from node.containers.runtime import command_launcher
 lazy from node.host import public_programs
 lazy from scheduler.migrations.settings import without_dropped_behaviours
@@ -34,6 +37,22 @@ MODULES = ".fofoca-slurm"
 @click.group()
 def slurm() -> None:
     """Provide sbatch, squeue, srun and other commands for scripts and tools that were written for Slurm."""
+
+
+@slurm.command("read-scripts", hidden=True)
+def read_scripts() -> None:
+    """Convert the batch scripts of a workflow into jobs, for the Python client (see fofoca/step_scripts.py)."""
+    try:
+        request = json.load(sys.stdin.buffer)
+    except ValueError:
+        raise CommandError("This command is only for the Python client. Use `fofoca submit --file`.") from None
+    site = Site(lambda _method, path, _body: request["responses"][path])
+    warnings: list[str] = []
+    jobs = {
+        name: script_step_body(f"jobs.{name}", step["words"], step["job"], site, warn=warnings.append)
+        for name, step in request["steps"].items()
+    }
+    print(json.dumps({"jobs": jobs, "warnings": warnings}))
 
 
 @slurm.command()

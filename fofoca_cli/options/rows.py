@@ -212,6 +212,11 @@ def spelled_as_in(command: Iterable[str], columns: Sequence[str]) -> list[str]:
     ]
 
 
+def spell_columns(rows: dict[str, Any], words: Iterable[str]) -> None:
+    """Spell the columns in the API field `rows` as a command and the rows' own resources do."""
+    rows["columns"] = spelled_as_in((*words, *rows.get("resources", {}).values()), rows["columns"])
+
+
 def check_options(options: Mapping[str, Any], columns: Sequence[str], command: str) -> None:
     """Raise InvalidValue for options that conflict with a table, or whose placeholders nothing would fill in."""
     if options.get("each_line") and options.get("each_row"):

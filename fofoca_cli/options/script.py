@@ -1,8 +1,8 @@
-"""Build a job from the #SBATCH directives of a batch script that is passed to `fofoca submit`."""
+"""Build a job from the #SBATCH directives of a batch script of `fofoca submit` or of a workflow."""
 
 import os
 import sys
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -10,7 +10,7 @@ import click
 
 from fofoca.command_words import as_argument
 from fofoca.local_system import current_umask, exportable, linux_path
-from fofoca.warning_kinds import as_advice
+from fofoca.warning_kinds import WarningText, as_advice
 from fofoca_cli.slurm.commands.submission import with_default_memory
 from fofoca_cli.slurm.options.clusters import check_cluster_names
 from fofoca_cli.slurm.options.command_line import effective_options
@@ -27,51 +27,66 @@ from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 from node.base.notation.output_paths import missing_directory_warnings
 lazy from fofoca_cli.base.login_environment import login_environment
+lazy from fofoca_cli.options.rows import spell_columns
+
+
+def connected_site() -> Site:
+    return Site(lambda method, path, body: connect.agents().request(method, path, body).json())
 
 
 def script_body(
-    path: Path,
-    arguments: tuple[str, ...],
-    export: str | None,
-    overrides: Mapping[str, Any],
-    strict: bool,
+    words: Sequence[str],
+    typed: Mapping[str, Any],
+    site: Site,
     *,
-    partition: str,
-    memory_bytes: int | None,
-    is_exclusive: bool,
-    has_size: bool,
+    export: str | None = None,
+    strict: bool | None = False,
+    warn: Callable[[WarningText], None] = print_warning,
 ) -> dict[str, Any]:
     """Return the request body for a job that runs a script with its #SBATCH directives.
 
-    `overrides` has the script fields that the command line sets. `partition`, `memory_bytes` and
-    `is_exclusive` are its --partition, --memory and --exclusive, and
-    `has_size` is whether it sets another amount or a gang.
+    `words` has the script's path and arguments. `typed` has the fields of the options, which override the directives.
     """
-    site = Site(lambda method, path, body: connect.agents().request(method, path, body).json())
+    path = Path(words[0])
+    text, (options, *other_components), warnings = _read(path, site)
+    if export:
+        options["export"] = export
+    for warning in (*warnings, *_warnings(path, options, typed.get("script", {}), bool(strict))):
+        warn(as_advice(f"{path}: {warning}"))
+    queueing = typed.get("queueing", {})
+    if queueing.get("exclusive"):
+        options.setdefault("exclusive", "")
+    if "memory_bytes" in typed:
+        options["mem"] = f"{max(1, typed['memory_bytes'] >> 20)}M"
+    if not other_components:
+        options = _with_partition_memory(site, options, queueing.get("partition", ""))
+    has_size = not typed.keys().isdisjoint(("memory_bytes", "cpu_milli", "extra", "gang", "limit", "limits"))
+    body = job_body(options, _submission(path, text, words[1:]), other_components, has_equal_nodes=has_size)
+    for name, value in typed.items():
+        body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
+    if "rows" in body:
+        spell_columns(body["rows"], (*words[1:], text))
+    return body
+
+
+def _read(path: Path, site: Site) -> tuple[str, list[dict[str, str]], list[str]]:
+    """Return a script's text, the options of each of its components, and warnings about foreign directives."""
     try:
         text = check_script(path.read_bytes())
         directives = script_components(text)
         translated, warnings = foreign_options(text, directives[0].values)
         directives[0].values |= translated
-        parsed, *later_components = effective_options(SBATCH, [], {}, directives)
-        for component in (parsed, *later_components):
+        components = effective_options(SBATCH, [], {}, directives)
+        for component in components:
             check_cluster_names(component.get("clusters"), "--clusters", lambda: site.get_identity()["cluster"])
     except OSError as error:
         raise CommandError(f"{path}: {error.strerror}") from None
     except OptionError as error:
         raise CommandError(f"{path}: {str(error).removeprefix('error: ')}") from None
-    for warning in warnings:
-        print_warning(as_advice(f"{path}: {warning}"))
-    options = parsed.values
-    if export:
-        options["export"] = export
-    _warn(path, options, overrides, strict)
-    if is_exclusive:
-        options.setdefault("exclusive", "")
-    if memory_bytes is not None:
-        options["mem"] = f"{max(1, memory_bytes >> 20)}M"
-    if not later_components:
-        options = _with_partition_memory(site, options, partition)
+    return text, [component.values for component in components], warnings
+
+
+def _submission(path: Path, text: str, arguments: Sequence[str]) -> Submission:
     submission = Submission(
         text=text,
         file=linux_path(str(path.absolute())),
@@ -87,9 +102,7 @@ def script_body(
     if sys.platform == "linux":  # The login shell of another system would be wrong in the job.
         niceness = os.getpriority(os.PRIO_PROCESS, 0)
         submission = submission._replace(login=login_environment, niceness=niceness)
-    other_components = [component.values for component in later_components]
-    has_equal_nodes = memory_bytes is not None or has_size
-    return job_body(options, submission, other_components, has_equal_nodes=has_equal_nodes)
+    return submission
 
 
 def _with_partition_memory(site: Site, directives: Mapping[str, str], partition: str) -> dict[str, str]:
@@ -102,8 +115,8 @@ def _with_partition_memory(site: Site, directives: Mapping[str, str], partition:
     return with_default_memory(site, options)
 
 
-def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> None:
-    """Print sbatch's warnings about a script. With `strict`, raise a usage error instead."""
+def _warnings(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any], strict: bool) -> list[str]:
+    """Return sbatch's warnings about a script. With `strict`, raise a usage error for its mistakes instead."""
     fields = {"output": "stdout", "error": "stderr", "chdir": "directory"}
     options = dict(directives)
     for name, field in fields.items():
@@ -113,13 +126,10 @@ def _warn(path: Path, directives: Mapping[str, str], overrides: Mapping[str, Any
     files = {option: options.get(option, "") for option in ("output", "error")}
     mistakes = [*submission_warnings(options), *missing_directory_warnings(directory, files)]
     warnings = [
-        f"{path}: {text.removeprefix('Warning: ')}"
+        text.removeprefix("Warning: ")
         for text in mistakes
         if "output" in directives or not text.startswith("--output")  # The script has no such directive to correct.
     ]
-    ignored = ignored_options(directives, SBATCH)
     if warnings and strict:
-        raise click.UsageError(f"{'; '.join(warnings)}. Correct the script, or omit --strict.")
-    warnings += [f"{path}: {warning}" for warning in ignored]
-    for warning in warnings:
-        print_warning(as_advice(warning))
+        raise click.UsageError(f"{path}: {'; '.join(warnings)}. Correct the script, or omit --strict.")
+    return [*warnings, *ignored_options(directives, SBATCH)]

@@ -144,7 +144,7 @@ def _inheriting(spec: JobSpec, submitter: Submitter) -> JobSpec:
     script = spec.script
     if script is None and not spec.files.has_work_directory:
         script = Script(directory=submitter.directory, umask=submitter.umask)
-    env = submitter.env | dict(spec.env)
+    env = dict(spec.env) if spec.is_batch_script else submitter.env | dict(spec.env)  # A script has its --export.
     if script is not None and script.directory and not spec.is_batch_script:
         env["PWD"] = script.directory
     return replace(spec, script=script, env=tuple(sorted(env.items())))

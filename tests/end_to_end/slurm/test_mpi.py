@@ -59,6 +59,15 @@ def test_wrapped_programs_form_one_communicator_without_a_launcher(ana: User) ->
     assert run_batch_job(ana, f"#SBATCH -N2 -n4 --mem=300M\n{script}")[1].splitlines() == FOUR_RANKS
 
 
+def test_workflow_step_forms_one_communicator_or_fails(ana: User) -> None:
+    ana.write("mpi.sh", "#!/bin/sh\n#SBATCH -N2 -n4 --mem=300M\nsrun ./ranks | sort > ranks.txt\n")
+    ana.write("flow.toml", '[jobs.a]\nscript = "mpi.sh"\n[jobs.b]\nneeds = "a"\nnodes = 2\ncommand = "srun touch ran"')
+    result = ana("submit", "--wait", "--file", "flow.toml")
+    assert (ana.home / "ranks.txt").read_text().splitlines() == FOUR_RANKS
+    assert (result.code, (ana.home / "ran").exists()) == (1, False)
+    assert 'set script = "job.sh" in the workflow' in result.err
+
+
 def test_step_from_outside_its_job_forms_one_communicator(ana: User) -> None:
     assert ana.shell("srun -N2 -n4 --mem=300M ./ranks | sort").out.splitlines() == FOUR_RANKS
 

@@ -344,17 +344,19 @@ def test_advice_for_paths_outside_the_directory_works(shell: Shell) -> None:
 
 
 @with_shell
-def test_upload_gets_the_directory_only_if_it_omits_the_program(shell: Shell) -> None:
+def test_work_directory_has_only_the_uploads_whatever_the_command_is(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     ana = shell.login("ana")
-    for name in ("analyze.py", "big.csv"):
+    for name in ("analyze.py", "big.csv", "out"):
         (ana.home / name).write_text(name)
-    command = "--upload big.csv python3 analyze.py big.csv"
-    assert "it is a home or root directory" in ana.run(f"fofoca submit {command}").err
-    assert "a copy" in ana.ok("submit", "--accept-risk", "omitted-files", *command.split()).err
-    result = ana.ok("submit", "--upload", "analyze.py", "python3", "analyze.py", "big.csv")
-    assert "a copy" not in result.err
-    assert "big.csv is not among the uploads" in result.err
+    for command in ("python3 analyze.py big.csv out", "sh -c 'true; python3 analyze.py big.csv > out'"):
+        result = ana.run(f"fofoca submit --cpu 100m --upload big.csv --artifact out {command}")
+        assert result.err.count("is not among") == result.err.count("analyze.py is not among the uploads") == 1
+        assert [path.name for path in work_directory(shell, int(result.out)).iterdir()] == ["big.csv"]
+    steps = '[jobs.a]\ncommand = "true"\nartifacts = "out"\n[jobs.b]\nneeds = "a"\ncommand = "python3 analyze.py out"'
+    (ana.home / "flow.toml").write_text(steps)
+    (warning,) = (line for line in ana.ok("submit", "--file", "flow.toml").err.splitlines() if "warning" in line)
+    assert "analyze.py is not among the uploads. If step b reads it, upload it or add --sync" in warning
 
 
 @pytest.mark.parametrize(
