@@ -82,7 +82,7 @@ def ineffective_options(services: Services, spec: JobSpec) -> Iterator[WarningTe
     if spec.kind is JobKind.BATCH and spec.life.restart is Restart.ON_FAILURE:
         yield as_advice("--restart applies only to services. To retry a failed batch task, use --retries")
     if spec.files.artifacts and spec.is_batch_script and spec.gang is not None and spec.gang.nodes > 1:
-        yield as_advice("--artifact stores only the files on the script's first node, so gather the results there")
+        yield as_advice("only the files on the script's first node are stored, so gather the results there")
     if spec.script is not None and spec.gang is not None and spec.gang.nodes > 1 and not spec.has_leader:
         for name in filter(is_shared_file, dict.fromkeys((spec.script.stdout, spec.script.stderr))):
             text = f"only the first node writes {name}, and the others write {name}.1 and so on"
