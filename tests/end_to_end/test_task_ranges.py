@@ -64,7 +64,7 @@ def arrays(fofoca: CommandLine, request: pytest.FixtureRequest) -> Iterator[Arra
 
 
 def test_range_task_has_same_environment_and_its_own_output_and_exit_code(arrays: Arrays) -> None:
-    line = """echo $I; env | grep -Ev 'JOB_?ID|NODE|HOSTNAME|^SLURM_.*(COUNT|MAX|PID|TIME|ADDR)=' | sort
+    line = """echo $I; env | grep -Ev 'JOB_?ID|NODE|HOSTNAME|RESULT|^SLURM_.*(COUNT|MAX|PID|TIME|ADDR)=' | sort
         id; pwd; umask; ls /proc/self/fd; cat
         grep -E 'Sig(Blk|Ign)' /proc/self/status; echo error $I >&2; sleep 100 & exit $((I == 7 ? 3 : 0))"""
     alone, ranged = (arrays.submit(count, "--env", "A=b c", line=line) for count in (8, 60))

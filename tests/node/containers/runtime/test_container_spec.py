@@ -121,7 +121,7 @@ def test_invalid_field_is_named_in_error(field: str, value: object) -> None:
 def test_reducing_spec_for_a_runtime_removes_only_unsupported_features() -> None:
     bare = without_unsupported(FULL, frozenset())
     done_later = {"freeze", "enter"}  # used at run time, never in a spec
-    assert set(missing_features(FULL, frozenset())) == ALL_FEATURES - done_later - {"root_volume"}
+    assert set(missing_features(FULL, frozenset())) == ALL_FEATURES - done_later - {"root_volume", "result_file"}
     assert set(missing_features(bare, frozenset())) == GRANTED | {"rootfs"}, (
         "what a job asked for by name is refused, never left out"
     )
