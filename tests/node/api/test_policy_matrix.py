@@ -82,7 +82,7 @@ OTHER_FIELDS = {
     "schedule_lost_grace_s",
     *("batch_lost_grace_s", "builder_image", "python_image", "python_index", "service_users"),
     # These restrict requests that create no work.
-    *("freeze", "user_images_bytes_max"),
+    *("freeze", "user_images_bytes_max", "public_queue"),
 }
 
 

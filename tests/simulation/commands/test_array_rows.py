@@ -28,7 +28,7 @@ def test_failed_rows_are_named_and_rerun_after_the_loss_of_their_home(shell):
     rerun = int(other.ok("job", "rerun", job, "--failed").out)
     other("job", "wait", rerun)
     results = {task["index"]: (task["exit_code"], task["row"]["city"]) for task in other.job(rerun)["tasks"]}
-    assert results == {2: (3, "São Paulo"), 4: (4, "Belém")}
+    assert results == {1: (0, "Recife"), 2: (3, "São Paulo"), 3: (0, "Natal"), 4: (4, "Belém")}
 
 
 @with_shell
