@@ -19,6 +19,7 @@ from fofoca.job_body import Command
 from fofoca.job_options import JobOptions
 from fofoca.operations import LogPosition, Stream, event_position
 from fofoca.requirements import Pip
+from fofoca.reruns import Rerun, rerun_of
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
 from fofoca.steps import Operation, Send, Sleep, Step
@@ -89,16 +90,32 @@ class AsyncClient:
         return await self._run(self._operations.whoami())
 
     async def submit(
-        self, command: Command = (), *, pip: Pip | None = None, sync: bool = False, **options: Unpack[JobOptions]
+        self,
+        command: Command = (),
+        *,
+        pip: Pip | None = None,
+        sync: bool = False,
+        rerun: SupportsInt | None = None,
+        start_from: str | Sequence[str] = (),
+        no_resume: bool = False,
+        **options: Unpack[JobOptions],
     ) -> AsyncJob:
         """See `Client.submit`."""
-        return AsyncJob(self, await self._run(environments.submit(self._operations, command, options, pip, sync)))
+        earlier = rerun_of(rerun, start_from, no_resume)
+        return AsyncJob(
+            self, await self._run(environments.submit(self._operations, command, options, pip, sync, earlier))
+        )
 
     async def submit_workflow(
-        self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
+        self,
+        workflow: str | os.PathLike[str] | Mapping[str, Any],
+        *,
+        rerun: SupportsInt | None = None,
+        start_from: str | Sequence[str] = (),
+        no_resume: bool = False,
     ) -> AsyncWorkflow:
         """See `Client.submit_workflow`."""
-        accepted = await self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
+        accepted = await self._run(submit_workflow(self._operations, workflow, rerun_of(rerun, start_from, no_resume)))
         return AsyncWorkflow(self, accepted)
 
     def job(self, job_id: SupportsInt, *, this_run: bool = False) -> AsyncJob:
@@ -301,12 +318,17 @@ class AsyncJob:
         *,
         failed: bool = False,
         new_ids: bool | None = None,
+        no_resume: bool = False,
         memory: int | str | None = None,
         time: float | str | None = None,
     ) -> AsyncJob:
         """See `Job.rerun`."""
         return self._client.job(
-            await self._run(self._operations.rerun_job(self.id, failed, new_ids, memory=memory, time=time))
+            await self._run(
+                self._operations.rerun_job(
+                    Rerun(self.id, no_resume=no_resume), failed, new_ids, memory=memory, time=time
+                )
+            )
         )
 
     async def rerun_workflow(
@@ -314,11 +336,14 @@ class AsyncJob:
         *,
         failed: bool = False,
         new_ids: bool | None = None,
+        no_resume: bool = False,
         memory: int | str | None = None,
         time: float | str | None = None,
     ) -> AsyncWorkflow:
         """See `Job.rerun_workflow`."""
-        accepted = await self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
+        accepted = await self._run(
+            self._operations.rerun(Rerun(self.id, no_resume=no_resume), failed, new_ids, memory=memory, time=time)
+        )
         return AsyncWorkflow(self._client, accepted)
 
     async def explain(self) -> str:

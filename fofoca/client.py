@@ -18,6 +18,7 @@ from fofoca.job_options import JobOptions
 from fofoca.local_lab import read_lab
 from fofoca.operations import LogPosition, Operations, Stream, event_position
 from fofoca.requirements import Pip
+from fofoca.reruns import Rerun, rerun_of
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.routes import API
 from fofoca.steps import Operation, Send, Sleep, Step
@@ -124,27 +125,43 @@ class Client:
         return self._run(self._operations.whoami())
 
     def submit(
-        self, command: Command = (), *, pip: Pip | None = None, sync: bool = False, **options: Unpack[JobOptions]
+        self,
+        command: Command = (),
+        *,
+        pip: Pip | None = None,
+        sync: bool = False,
+        rerun: SupportsInt | None = None,
+        start_from: str | Sequence[str] = (),
+        no_resume: bool = False,
+        **options: Unpack[JobOptions],
     ) -> Job:
         """Submit a job, after uploading its files. A string is run with `sh -c`.
 
         `pip` names Python packages for the command, as in `Executor`. The call waits until they are installed.
         `sync` starts the job in a copy of the current directory. `Job.download` then merges its results into that.
+        `rerun` is an earlier run. Only its missing and outdated tasks then run, or all tasks of the step `start_from`.
+        They continue from their checkpoints, unless `no_resume` is true.
 
         A lost response never causes a second job. Raises SubmissionUnknown if the node that received the request
         stays unreachable.
         """
-        return Job(self, self._run(environments.submit(self._operations, command, options, pip, sync)))
+        earlier = rerun_of(rerun, start_from, no_resume)
+        return Job(self, self._run(environments.submit(self._operations, command, options, pip, sync, earlier)))
 
     def submit_workflow(
-        self, workflow: str | os.PathLike[str] | Mapping[str, Any], *, rerun: SupportsInt | None = None
+        self,
+        workflow: str | os.PathLike[str] | Mapping[str, Any],
+        *,
+        rerun: SupportsInt | None = None,
+        start_from: str | Sequence[str] = (),
+        no_resume: bool = False,
     ) -> Workflow:
         """Submit all steps of a workflow or none, and return their jobs by name.
 
-        `workflow` is the path of a TOML file, or a dictionary with the same structure. `rerun` is a job of an
-        earlier run. Only the steps that did not succeed there are then submitted, with their current definitions.
+        `workflow` is the path of a TOML file, or a dictionary with the same structure. `rerun`, `start_from` and
+        `no_resume` are as in `submit`.
         """
-        accepted = self._run(submit_workflow(self._operations, workflow, None if rerun is None else int(rerun)))
+        accepted = self._run(submit_workflow(self._operations, workflow, rerun_of(rerun, start_from, no_resume)))
         return Workflow(self, accepted)
 
     def job(self, job_id: SupportsInt, *, this_run: bool = False) -> Job:
@@ -347,6 +364,7 @@ class Job:
         *,
         failed: bool = False,
         new_ids: bool | None = None,
+        no_resume: bool = False,
         memory: int | str | None = None,
         time: float | str | None = None,
     ) -> Job:
@@ -359,7 +377,11 @@ class Job:
         `memory` and `time` replace this job's request and time limit. Other steps keep theirs.
         """
         return self._client.job(
-            self._run(self._operations.rerun_job(self.id, failed, new_ids, memory=memory, time=time))
+            self._run(
+                self._operations.rerun_job(
+                    Rerun(self.id, no_resume=no_resume), failed, new_ids, memory=memory, time=time
+                )
+            )
         )
 
     def rerun_workflow(
@@ -367,6 +389,7 @@ class Job:
         *,
         failed: bool = False,
         new_ids: bool | None = None,
+        no_resume: bool = False,
         memory: int | str | None = None,
         time: float | str | None = None,
     ) -> Workflow:
@@ -374,7 +397,9 @@ class Job:
 
         With `failed`, only the tasks and steps that did not succeed are repeated, with the steps that depend on them.
         """
-        accepted = self._run(self._operations.rerun(self.id, failed, new_ids, memory=memory, time=time))
+        accepted = self._run(
+            self._operations.rerun(Rerun(self.id, no_resume=no_resume), failed, new_ids, memory=memory, time=time)
+        )
         return Workflow(self._client, accepted)
 
     def explain(self) -> str:

@@ -915,6 +915,9 @@ class NamedJobsDocument(TypedDict):
     jobs: dict[str, int]
     home: str
     workflow: NotRequired[int]
+    id: NotRequired[int]
+    name: NotRequired[str]
+    plan: NotRequired[list[PlannedTasksDocument]]
     dependents: NotRequired[list[int]]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]
@@ -1140,6 +1143,13 @@ class PartitionViewDocument(TypedDict):
 
 class PeerCertificateDocument(TypedDict):
     pem: str
+
+class PlannedTasksDocument(TypedDict):
+    step: str
+    tasks: str
+    count: int
+    resumed: int
+    reason: str
 
 class PolicyDocument(TypedDict):
     kind: Literal["policy"]
@@ -1391,13 +1401,19 @@ class RerunBody(TypedDict):
     failed: NotRequired[bool]
     key: NotRequired[str]
     tasks: NotRequired[str]
+    start_from: NotRequired[Sequence[str]]
+    no_resume: NotRequired[bool]
+    test_only: NotRequired[bool]
     requeue: NotRequired[bool]
     hold: NotRequired[bool]
     new_ids: NotRequired[bool | None]
     memory_bytes: NotRequired[int | None]
     time_limit_s: NotRequired[float | None]
     uploads: NotRequired[Mapping[str, Sequence[str]]]
+    job: NotRequired[Mapping[str, Any] | None]
     workflow: NotRequired[WorkflowBody | None]
+    ignored_files: NotRequired[Sequence[str]]
+    inherited_variables: NotRequired[Sequence[str]]
 
 class ReservationDocument(TypedDict):
     kind: Literal["reservation"]

@@ -23,6 +23,7 @@ from fofoca.job_body import Command, job_body, merged
 from fofoca.keyword_errors import naming_keywords
 from fofoca.operations import LogPosition, Operations
 from fofoca.requirements import Pip, Requirements, read_requirements
+from fofoca.reruns import Rerun, marked
 from fofoca.routes import API
 from fofoca.steps import Blocking, Operation
 
@@ -78,14 +79,20 @@ def _accepts_image(operations: Operations, body: Mapping[str, Any]) -> Operation
 
 
 def submit(
-    operations: Operations, command: Command, options: Mapping[str, Any], pip: Pip | None, sync: bool = False
+    operations: Operations,
+    command: Command,
+    options: Mapping[str, Any],
+    pip: Pip | None,
+    sync: bool = False,
+    rerun: Rerun | None = None,
 ) -> Operation[int]:
     """Submit a command, with the packages of `pip` if there are any."""
-    body = yield from operations.upload(job_body(command, options), sync=sync)
-    if pip is None:
-        return (yield from operations.submit_body(operations.described(body)))
-    body = yield from with_packages(operations, body, pip)
-    return (yield from operations.submit_body(body))
+    uploaded = yield from operations.upload(marked(job_body(command, options), rerun), sync=sync)
+    body = operations.described(uploaded) if pip is None else (yield from with_packages(operations, uploaded, pip))
+    if rerun is None:
+        return (yield from operations.submit_body(body))
+    named = {key: value for key, value in body.items() if key != "name" or options.get("name")}
+    return (yield from operations.rerun_edited(named, rerun, Path()))["id"]
 
 
 def with_packages(

@@ -21,7 +21,7 @@ from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
 from fofoca.wholes import run_of
 lazy from fofoca.result_names import ResultNames
-lazy from fofoca.sync_cache import SyncCache
+lazy from fofoca.sync_cache import SyncCache, run_key
 lazy from fofoca.sync_results import merge_results
 
 STALL_TIMEOUT_S = 120.0
@@ -216,7 +216,9 @@ def _download_run(
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if not staged:
                 return paths, []
-            merged, differences = merge_results(staged, Path(directory), run, known, warn, local_names.originals)
+            manifests = {other["id"]: other["sync_manifest"] for other in job.get("runs", ())}
+            key = run_key(run, manifests.get(run, job["asked"].get("sync_manifest", "")))
+            merged, differences = merge_results(staged, Path(directory), run, known, warn, local_names.originals, key)
             return paths + merged, differences
     finally:
         for text in local_names.warnings():

@@ -4,7 +4,7 @@ import json
 import os
 import sys
 import warnings
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass
@@ -31,6 +31,7 @@ from fofoca.failover import Failover
 from fofoca.job_body import Command, job_body
 from fofoca.keyword_errors import naming_keywords, with_keywords
 from fofoca.ranks import member_index
+from fofoca.reruns import Rerun, edited_body
 from fofoca.result_table import ResultPages, Row
 from fofoca.results import ClusterOperation, Event, Identity, JobStatus, Node, Service, Task, Volume
 from fofoca.risks import MISSING_RESULTS, Danger, require_complete
@@ -39,7 +40,6 @@ from fofoca.steps import Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import WarningText, as_delay, relayed
 from fofoca.wholes import OLD_NODE, RunEvents, missing_runs, refuses_whole, run_of
-from fofoca.workflows import rerun_body
 
 LONG_POLL_S = 10.0
 """The time for which a node holds a request open. A silent node is abandoned after this time plus the margin."""
@@ -189,17 +189,27 @@ class Operations:
             warn_caller(relayed(f"Job {submitted['id']}: {with_keywords(text)}"))
         return int(submitted["id"])
 
-    def rerun(
-        self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any
+    def rerun_edited(
+        self, body: Mapping[str, Any], rerun: Rerun, base: Path, definitions: Sequence[LocalPath] = ()
     ) -> Operation[NamedJobsDocument]:
-        request = API.rerun_job(job_id, rerun_body(failed, new_ids, **job_body((), options)))
+        """Submit the body of a job or workflow as a rerun. `edited_body` describes `definitions`."""
+
+        def send(sent: Any) -> Operation[ApiResponse[NamedJobsDocument]]:
+            build = partial(edited_body, body=sent, rerun=rerun, directory=base, definitions=definitions)
+            request = yield from self._transfer(lambda agents, warn, **_: build(agents, warn=warn))
+            return (yield from self._change(API.rerun_job(rerun.job, request)))
+
+        return naming_keywords(self.submit_with(send, body))
+
+    def rerun(self, rerun: Rerun, failed: bool, new_ids: bool | None, **options: Any) -> Operation[NamedJobsDocument]:
+        request = API.rerun_job(rerun.job, rerun.body(failed, new_ids=new_ids, **job_body((), options)))
         response = yield from naming_keywords(self._change(request))
         return response.json()
 
-    def rerun_job(self, job_id: int, failed: bool, new_ids: bool | None = None, **options: Any) -> Operation[int]:
+    def rerun_job(self, rerun: Rerun, failed: bool, new_ids: bool | None, **options: Any) -> Operation[int]:
         """Rerun a job, and return the ID of the new job with the same name, or else of the first new job."""
-        name = (yield from self._get(API.get_job(job_id, count=0, reruns=1))).json()["name"]
-        ids = (yield from self.rerun(job_id, failed, new_ids, **options))["jobs"]
+        name = (yield from self._get(API.get_job(rerun.job, count=0, reruns=1))).json()["name"]
+        ids = (yield from self.rerun(rerun, failed, new_ids, **options))["jobs"]
         return ids.get(name, next(iter(ids.values())))
 
     def status(self, job_id: int, reruns: int | None = None) -> Operation[JobStatus]:

@@ -15,6 +15,8 @@ lazy from fofoca.command_words import named_paths, programs
 lazy from fofoca.files import Progress, Warn, upload
 lazy from fofoca.sync import with_directory
 
+RERUN = "rerun"
+"""The key under which a body has the ID of the job that it reruns, until it is sent."""
 LINE_BYTES_MAX = 4096
 JOB_VARIABLE_PREFIXES = ("SLURM_", "FOFOCA_")
 """Prefixes of variables that describe the submitting job. They are not inherited."""
@@ -79,7 +81,8 @@ def amended(agents: Agents, body: Mapping[str, Any], warn: Warn, progress: Progr
     jobs = jobs_of(body)
     needy = [index for index, job in enumerate(jobs) if job.get("image", "host") == "host" and not has_files(job)]
     directory = body["submitter"]["directory"]
-    synced = with_directory(agents, [jobs[index] for index in needy], directory, warn, progress, is_automatic=True)
+    chosen = [jobs[index] for index in needy]
+    synced = with_directory(agents, chosen, directory, warn, progress, is_automatic=True, rerun=body.get(RERUN))
     for index, job in zip(needy, synced, strict=True):
         jobs[index] = job
     return with_jobs(body, jobs)
@@ -145,7 +148,7 @@ def with_uploads(
         if sync or job.get("files", {}).get("uploads"):
             _check_line_endings(job.get("argv", ()), directory)
     if sync:
-        return with_jobs(body, with_directory(agents, jobs, directory, warn, progress))
+        return with_jobs(body, with_directory(agents, jobs, directory, warn, progress, rerun=body.get(RERUN)))
     _warn_about_absent_files(body, directory, warn)
     paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
     digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))

@@ -9,7 +9,7 @@ import os
 import shlex
 import stat
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import cache, partial
 from pathlib import Path
@@ -30,7 +30,7 @@ from fofoca.risks import (
     is_accepted,
     require_consent,
 )
-from fofoca.sync_cache import SentArchive, SyncCache, version_of
+from fofoca.sync_cache import SentArchive, SyncCache, run_key, version_of
 from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results, unused_environment
 from fofoca.sync_manifest import (
     DIRECTORY,
@@ -48,6 +48,7 @@ from fofoca.sync_manifest import (
 from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, add_rules
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import as_advice
+from fofoca.wholes import get_whole
 
 ATTEMPTS_MAX = 4
 REUSED_ARCHIVES_MAX = 24
@@ -85,12 +86,13 @@ def with_directory(
     progress: Progress | None = None,
     *,
     is_automatic: bool = False,
+    rerun: int | None = None,
 ) -> list[dict[str, Any]]:
     """Upload a directory, and return the bodies of jobs that start in a copy of it and return their results.
 
     The `files.uploads` of the jobs must still be local paths, and are uploaded too. `is_automatic` means
     that the user did not request the copy. It then always includes the files that the commands name, and only those if
-    the directory is a home directory or too large.
+    the directory is a home directory or too large. The copy for an edited `rerun` of a job lacks that job's results.
 
     Raises DirectoryTooLarge or Conflict before any upload, and ClientError if a file cannot be read or stored.
     """
@@ -100,8 +102,9 @@ def with_directory(
     require_consent(agents, list(unreachable_paths(jobs, root)))
     inherited = [inherited_inputs(agents, job, root, can_inherit=True) for job in jobs]
     _receive_results(agents, root, warn, progress, [entry["job"] for inputs in inherited for entry in inputs])
+    stale = earlier_results(agents, root, rerun).created if rerun else set()
     with SyncCache.locked(root) as known:
-        copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), known, progress)
+        copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), known, progress, stale)
         # An executor's body has no command yet, and its results arrive by themselves.
         for _ in (job for job in jobs if "argv" in job or "script" in job):
             known.expect(manifest)
@@ -116,6 +119,26 @@ def with_directory(
     for text in (*unused_environment(jobs, root), *unsaved_results(jobs)):
         warn(as_advice(text))
     return bodies
+
+
+class EarlierResults(NamedTuple):
+    """The unedited results of a job's runs in a directory."""
+
+    created: set[str]
+    modified: set[str]
+    """The files that existed before the first run."""
+
+
+def earlier_results(agents: Agents, root: Path, job_id: int) -> EarlierResults:
+    """Return the results that a directory has from all runs of a job, or of its workflow."""
+    runs = {run_key(run["id"], run["sync_manifest"]) for run in get_whole(agents, job_id).get("runs", ())}
+    known = SyncCache(root)
+    results = EarlierResults(set(), set())
+    for name, producers in known.producers.items():
+        is_own = producers[-1] in runs and os.path.lexists(root / name)
+        if is_own and (_is_unedited(root, name, known) if name in known.results else (root / name).is_dir()):
+            (results.created if runs.issuperset(producers) else results.modified).add(name)
+    return results
 
 
 def _receive_results(
@@ -227,14 +250,19 @@ def _tree(source: Path) -> list[Path]:
     return [source, *(Path(top, name) for top, directories, files in os.walk(source) for name in directories + files)]
 
 
-def _make_copy(agents: Agents, copy: Copy, known: SyncCache, progress: Progress | None) -> tuple[Copy, str]:
+def _make_copy(
+    agents: Agents, copy: Copy, known: SyncCache, progress: Progress | None, stale: Container[str] = ()
+) -> tuple[Copy, str]:
     """Upload the files of a copy. Return its description with the current digests, and the digest of its manifest."""
     root = Path(copy.directory)
     known.results = {name: value for name, value in known.results.items() if os.path.lexists(root / name)}
+    known.producers = {name: value for name, value in known.producers.items() if os.path.lexists(root / name)}
     for attempts_left in reversed(range(ATTEMPTS_MAX)):  # A local program can change or delete a file meanwhile.
         try:
             uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
             listing = _select(agents, root, copy, uploaded, known)
+            kept = {path for name in listing if name not in stale for path in (name, *parents_of(name))}
+            listing = {name: entry for name, entry in listing.items() if name in kept}
             job_names = _job_names(listing, known)
             listing = {translate(name, job_names): _original(name, entry, known) for name, entry in listing.items()}
             fingerprints = {name: _fingerprint(known, name, entry) for name, entry in (uploaded | listing).items()}

@@ -44,6 +44,10 @@ def version_of(statuses: Sequence[os.stat_result], read_ns: float = math.inf) ->
     return " ".join(versions)
 
 
+def run_key(job_id: int, manifest: str) -> str:
+    return f"{job_id} {manifest}"  # Each new lab begins with the same IDs.
+
+
 def _cache_path(directory: Path) -> Path:
     root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
@@ -54,8 +58,9 @@ class SyncCache:
 
     `lineages` has the versions that a result supersedes, followed by its own. A result can be a deletion. `awaited`
     counts the submissions whose results have not arrived, by the digest of their manifest. `settled` has the jobs that
-    no longer count. `originals` describes the results that this system could not store as they were. All paths are
-    local ones. Only an instance from `locked` may be saved.
+    no longer count. `originals` describes the results that this system could not store as they were. `producers`
+    has the `run_key` of each job that has created or changed a result, or "" for the user. All paths are local ones.
+    Only an instance from `locked` may be saved.
     """
 
     def __init__(self, directory: Path) -> None:
@@ -69,6 +74,7 @@ class SyncCache:
             self.archives = [SentArchive(*archive) for archive in stored["archives"]]
             self.results: dict[str, str] = dict(stored["results"])
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
+            self.producers: dict[str, list[str]] = dict(stored.get("producers", {}))
             self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
             self.settled: list[str] = list(stored.get("settled", ()))
             self.originals = {name: Original(*values) for name, values in stored.get("originals", {}).items()}
@@ -77,6 +83,7 @@ class SyncCache:
             self.archives = []
             self.results = {}
             self.lineages = {}
+            self.producers = {}
             self.awaited = {}
             self.settled = []
             self.originals = {}
@@ -112,12 +119,12 @@ class SyncCache:
         return self.awaited.get(manifest, 0) > 0 and not self.has_received(job_id, manifest)
 
     def has_received(self, job_id: int, manifest: str) -> bool:
-        return f"{job_id} {manifest}" in self.settled  # Each new lab begins with the same IDs.
+        return run_key(job_id, manifest) in self.settled
 
     def settle(self, job_id: int, manifest: str) -> None:
         """Record that a job's results have arrived, or that the user has done without them."""
         if self.awaits(job_id, manifest):
-            self.settled.append(f"{job_id} {manifest}")
+            self.settled.append(run_key(job_id, manifest))
             self.awaited[manifest] -= 1
 
     def hash_of(self, key: str, statuses: Sequence[os.stat_result], compute: Callable[[], str]) -> str:
@@ -133,6 +140,7 @@ class SyncCache:
         stored: dict[str, object] = {"archives": self.archives, "results": self.results}
         stored["hashes"] = self._used_hashes or self._hashes
         stored["originals"] = self.originals
+        stored["producers"] = self.producers
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])
         stored["settled"] = self.settled[-JOBS_MAX:]

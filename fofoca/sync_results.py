@@ -65,15 +65,16 @@ def merge_results(
     known: SyncCache,
     warn: Callable[[WarningText], None],
     originals: Mapping[str, Original] = {},
+    producer: str = "",
 ) -> tuple[list[Path], list[Danger]]:
     """Move the extracted results of tasks into a directory. Return their paths, and the differences from a local run.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. A file that the job has
     deleted, or an earlier result that it did not receive and has replaced, is moved to fofoca-ID-old. `originals`
-    describes the results that have other names or kinds here. Raises OSError.
+    describes the results that have other names or kinds here. `producer` is the job's `run_key`. Raises OSError.
     """
-    merge = _Merge(staged, directory, job_id, known, originals)
+    merge = _Merge(staged, directory, job_id, known, originals, producer)
     try:
         paths = merge.run()
     finally:
@@ -96,7 +97,9 @@ class _Merge:
         job_id: int,
         known: SyncCache,
         originals: Mapping[str, Original],
+        producer: str,
     ) -> None:
+        self._producer = producer
         self._staged = staged
         self._directory = directory
         self._root = directory.resolve()
@@ -185,6 +188,7 @@ class _Merge:
                 if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == user_id():
                     path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
             paths += self._set_aside(name, files, "differ between tasks")
+        self.cache.producers |= {name: [self._producer] for name in directories.keys() - self._manifest.keys()}
         if self._is_exact:
             for name, (path, status, before) in reversed(directories.items()):
                 self._set_attributes(path, name, status, before)
@@ -313,11 +317,20 @@ class _Merge:
         if has_rival or len({latest[label] for label in written}) > 1:
             self.differences["each task had its own copy of these equal results, and only one was kept"].append(name)
         if written:
+            self._record_producer(name, original)
             self.cache.results[name] = content_of(value)
             versions = [version for label in written for version in self._history(name, label)]
             is_continued = has_rival or latest[label] in lineage
             self.cache.lineages[name] = list(dict.fromkeys([*(lineage if is_continued else ()), *versions]))
         return [self._directory / name]
+
+    def _record_producer(self, name: str, original: str) -> None:
+        earlier = self.cache.producers.get(name, [])
+        if not original or original.startswith(OMITTED):
+            earlier = []
+        elif self._producer not in earlier and self.cache.results.get(name) != content_of(original):
+            earlier = [""]
+        self.cache.producers[name] = list(dict.fromkeys([*earlier, self._producer]))
 
     def _replace(self, name: str, source: Path, path: Path) -> None:
         """Replace a file atomically, unless a local program would then continue to use the old one."""

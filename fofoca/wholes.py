@@ -5,6 +5,7 @@ from typing import Any
 
 from fofoca.api import QueryValue
 from fofoca.documents import EventDocument, JobDocument, NamedJobsDocument, TaskDocument
+from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
 
 CLOCK_SKEW_MAX_S = 60.0
@@ -16,9 +17,18 @@ def run_of(job: JobDocument, task: TaskDocument) -> int:
     return task.get("run", job["id"])
 
 
+def get_whole(agents: Agents, job_id: int) -> JobDocument:
+    """Return all that a rerun covers: a job with its runs, or the workflow that it belongs to. This call blocks."""
+    job = agents.get_job(job_id, count=1, reruns=1).json()
+    workflow = job["asked"].get("workflow", "")
+    has_id = workflow.isdecimal() and int(workflow) < job_id
+    return agents.get_job(int(workflow), count=1, reruns=1).json() if has_id else job
+
+
 def ids_of(accepted: NamedJobsDocument) -> list[int]:
     """Return the IDs that select the wholes of accepted jobs."""
-    return [accepted["workflow"]] if accepted.get("workflow") else list(accepted["jobs"].values())
+    whole = accepted.get("workflow") or accepted.get("id")
+    return [whole] if whole else list(accepted["jobs"].values())
 
 
 def missing_runs(job: JobDocument) -> list[WarningText]:

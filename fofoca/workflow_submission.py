@@ -11,18 +11,18 @@ from fofoca.environments import with_packages
 from fofoca.errors import InvalidArgument
 from fofoca.job_body import job_body
 from fofoca.operations import LocalPath, Operations, warn_caller
+from fofoca.reruns import Rerun, marked
 from fofoca.routes import API
 from fofoca.step_scripts import read_scripts, script_of
 from fofoca.steps import Blocking, Operation
-from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import relayed
-from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, read_workflow, workflow_body
+from fofoca.workflows import Step, WorkflowError, parse_workflow, read_workflow, workflow_body
 
 
 def submit_workflow(
-    operations: Operations, workflow: LocalPath | Mapping[str, Any], rerun: int | None
+    operations: Operations, workflow: LocalPath | Mapping[str, Any], rerun: Rerun | None
 ) -> Operation[NamedJobsDocument]:
-    """Submit a workflow, or with `rerun` its steps that did not succeed in the workflow of that job."""
+    """Submit a workflow, or with `rerun` its missing and outdated tasks."""
     if isinstance(workflow, Mapping):
         steps = parse_workflow(workflow)
         base = Path()
@@ -40,15 +40,15 @@ def submit_workflow(
             raise WorkflowError(f"jobs.{name}: {error}") from None
     if scripts:
         bodies |= yield from _script_bodies(operations, scripts, bodies, base)
-    body = yield from operations.upload(workflow_body(steps, bodies), base)
+    body = yield from operations.upload(marked(workflow_body(steps, bodies), rerun), base)
     body = yield from with_step_packages(operations, body, steps, base)
-
-    def send(sent: Any) -> Operation[ApiResponse[NamedJobsDocument]]:
-        if rerun is None:
-            return operations.cluster.submit(API.submit_workflow(sent))
-        return operations.cluster.call(API.rerun_job(rerun, correction_body(sent)))
-
-    submitted = yield from operations.submit_with(send, operations.described(body, base))
+    described = operations.described(body, base)
+    if rerun is not None:
+        definitions = [] if isinstance(workflow, Mapping) else [Path(workflow).absolute()]
+        return (yield from operations.rerun_edited(described, rerun, base, definitions))
+    submitted = yield from operations.submit_with(
+        lambda sent: operations.cluster.submit(API.submit_workflow(sent)), described
+    )
     for text in submitted.get("warnings", ()):
         warn_caller(relayed(text))
     return submitted

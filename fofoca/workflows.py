@@ -1,4 +1,4 @@
-"""Read workflow files, submit workflows, and rerun finished jobs.
+"""Read workflow files, and build the body of their submission.
 
 A workflow file is TOML with one `[jobs.NAME]` table per step and an optional `[defaults]` table. The keys are
 `command` or `script`, `needs`, `pip` and the options of `fofoca submit`.
@@ -10,9 +10,9 @@ import tomllib
 from collections.abc import Mapping
 from graphlib import CycleError, TopologicalSorter
 from pathlib import Path
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
-from fofoca.documents import RerunBody, WorkflowBody
+from fofoca.documents import WorkflowBody
 from fofoca.errors import ClientError
 
 NAMED_MAX = 20
@@ -129,20 +129,7 @@ def workflow_body(steps: Mapping[str, Step], jobs: Mapping[str, Mapping[str, Any
     return {"jobs": {name: {"needs": list(step.needs), "job": jobs[name]} for name, step in steps.items()}}
 
 
-def correction_body(workflow: Mapping[str, Any]) -> RerunBody:
-    """Return the body of a rerun in which the steps that did not succeed get their definitions from `workflow`."""
-    return {**rerun_body(failed=True, new_ids=None), "workflow": cast("WorkflowBody", workflow)}
-
-
-def rerun_body(
-    failed: bool, new_ids: bool | None, *, memory_bytes: int | None = None, time_limit_s: float | None = None
-) -> RerunBody:
-    """Return the body of a rerun request, with a new idempotency key."""
-    body: RerunBody = {"failed": failed, "key": os.urandom(16).hex()}
-    if new_ids is not None:
-        body["new_ids"] = new_ids
-    if memory_bytes is not None:
-        body["memory_bytes"] = memory_bytes
-    if time_limit_s is not None:
-        body["time_limit_s"] = time_limit_s
-    return body
+def table_files(options: Mapping[str, Any]) -> list[str]:
+    """Return the paths of the tables among the options of a step or of a command."""
+    values = (options.get(name) for name in ("each-row", "each-line", "each_row", "each_line"))
+    return [value for value in values if isinstance(value, str)]

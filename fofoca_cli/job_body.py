@@ -3,7 +3,7 @@
 import contextlib
 import os
 import re
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any, Literal, overload
@@ -11,7 +11,7 @@ from typing import Any, Literal, overload
 import click
 
 from fofoca import submitter
-from fofoca.documents import ForecastDocument, SubmittedDocument
+from fofoca.documents import ForecastDocument, NamedJobsDocument, SubmittedDocument
 from fofoca.job_syntax import apply_implied_options
 from fofoca.local_system import current_umask, linux_path
 from fofoca.quantities import has_no_unit
@@ -22,6 +22,7 @@ from fofoca_cli.options import environment
 from fofoca_cli.options.forms import read
 from fofoca_cli.options.job import DASHES, command_line_rows, parameter
 from fofoca_cli.support import connect
+from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.job_syntax import resolve_shorthands, split_row_resources, with_gpus
@@ -32,7 +33,9 @@ lazy from fofoca.client import run_blocking
 lazy from fofoca.environments import with_packages
 lazy from fofoca.failover import Failover
 lazy from fofoca.operations import Operations
+lazy from fofoca.reruns import Rerun, edited_body, marked
 lazy from fofoca.sync import inherited_inputs
+lazy from fofoca.workflows import table_files
 lazy from fofoca_cli.command_mistakes import check_program, missing_image
 lazy from fofoca_cli.options.rows import check_options, spell_columns
 lazy from fofoca_cli.options.script import connected_site, script_body
@@ -77,15 +80,50 @@ def submit_job(
     body = build_submission(command, options)
     body = with_uploads(body, Path(), sync=bool(options.get("sync")) and "test_only" not in query)
     with errors_with_option_names(session or command, body):
-        if pip:
-            body = _with_packages(body, pip)
-        elif not options["image"]:
-            body = with_submitter(body, Path(), options["export"])
+        body = _with_software(body, options, pip)
         strict = 1 if options["strict"] else None
         response = send(lambda sent: connect.agents().submit_job(sent, **query, strict=strict).json(), body)
     if "test_only" not in query and not is_synced() and "submitter" in body and body.get("queueing", {}).get("after"):
         _require_results_of_dependencies(body, response["id"])
     return response
+
+
+def rerun_job(
+    command: tuple[str, ...], options: dict[str, Any], pip: tuple[str, ...], rerun: Rerun
+) -> NamedJobsDocument:
+    """Like `submit_job`, for the new definition of an earlier job."""
+    body = with_uploads(marked(build_submission(command, options), rerun), Path(), sync=options["sync"])
+    with errors_with_option_names(command, body):
+        body = _with_software(body, options, pip)
+        if not options["name"]:  # The job keeps its name.
+            body.pop("name", None)
+        return send_rerun(body, rerun, Path(), [options])
+
+
+def send_rerun(
+    body: dict[str, Any], rerun: Rerun, directory: Path, options: Sequence[Mapping[str, Any]], *files: Path
+) -> NamedJobsDocument:
+    """Send a job or workflow as a rerun. `options` and `files` are those that have defined it."""
+    agents = connect.agents()
+    definitions = [*files, *(path for values in options for path in table_files(values))]
+    variables = [str(variable).partition("=")[0] for values in options for variable in values.get("env") or ()]
+
+    def request(sent: dict[str, Any]) -> NamedJobsDocument:
+        edited = edited_body(agents, sent, rerun, directory, print_warning, definitions, variables)
+        return agents.rerun_job(rerun.job, edited).json()
+
+    try:
+        return send(request, body)
+    except ApiProblem as problem:
+        if problem.document.get("field") not in {*Rerun._fields, "workflow", "ignored_files", "inherited_variables"}:
+            raise
+        raise CommandError(f"Cannot use --rerun until the home node of job {rerun.job} has been upgraded.") from None
+
+
+def _with_software(body: dict[str, Any], options: Mapping[str, Any], pip: tuple[str, ...]) -> dict[str, Any]:
+    if pip:
+        return _with_packages(body, pip)
+    return body if options["image"] else with_submitter(body, Path(), options["export"])
 
 
 def _require_results_of_dependencies(body: dict[str, Any], job_id: int) -> None:

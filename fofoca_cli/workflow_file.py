@@ -9,8 +9,9 @@ import click
 
 from fofoca import submitter
 from fofoca.documents import NamedJobsDocument, WorkflowBody
+from fofoca.reruns import Rerun, marked
 from fofoca.step_scripts import script_of
-from fofoca.workflows import Step, WorkflowError, correction_body, parse_workflow, workflow_body
+from fofoca.workflows import Step, WorkflowError, parse_workflow, workflow_body
 from fofoca_cli import job_body
 from fofoca_cli.options.script import connected_site, script_body
 from fofoca_cli.options.service_file import long_options, option_value
@@ -29,10 +30,10 @@ lazy from fofoca.workflow_submission import with_step_packages
 FILE_BYTES_MAX = 8 << 20
 
 
-def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = None) -> NamedJobsDocument:
+def submit_workflow(path: str, given: Mapping[str, Any], rerun: Rerun | None, *, test_only: bool) -> NamedJobsDocument:
     """Submit a workflow and return the response. The command line's options in `given` are defaults for all steps.
 
-    Relative paths in a step start at the file's directory. `rerun` is a job of the earlier run to correct.
+    Relative paths in a step start at the file's directory.
     """
     try:
         steps = parse_workflow(read_toml(path, FILE_BYTES_MAX))
@@ -45,25 +46,24 @@ def submit_workflow(path: str, given: Mapping[str, Any], rerun: int | None = Non
     site = connected_site()
     with contextlib.chdir(directory):
         jobs = {name: _step_body(f"{path}: jobs.{name}", step, given, site) for name, step in steps.items()}
-    body = job_body.with_uploads(dict(workflow_body(steps, jobs)), directory, sync=given["sync"])
+    body = job_body.with_uploads(marked(workflow_body(steps, jobs), rerun), directory, sync=given["sync"])
     if any(step.pip for step in steps.values()):
         body = _with_packages(path, body, steps)
     if not submitter.has_images(body):
         body = job_body.with_submitter(body, directory)
-    strict = 1 if given["strict"] else None
 
     def send(sent: dict[str, Any]) -> NamedJobsDocument:
-        if rerun is not None:
-            return agents.rerun_job(rerun, correction_body(sent)).json()
-        return agents.submit_workflow(cast("WorkflowBody", sent), strict=strict).json()
+        strict = 1 if given["strict"] else None
+        return agents.submit_workflow(
+            cast("WorkflowBody", sent), strict=strict, test_only=1 if test_only else None
+        ).json()
 
-    if strict and rerun is not None:
-        raise click.UsageError("--rerun cannot be combined with --strict.")
     try:
-        return job_body.send(send, body)
+        if rerun is None:
+            return job_body.send(send, body)
+        options = [given, *(step.options for step in steps.values())]
+        return job_body.send_rerun(body, rerun, directory, options, Path(path).absolute())
     except ApiProblem as problem:
-        if rerun is not None and problem.document.get("field") == "workflow":
-            raise CommandError(f"Cannot use --rerun until the home node of job {rerun} has been upgraded.") from None
         if "field" not in problem.document:
             raise
         raise CommandError(f"{path}: {problem}") from None

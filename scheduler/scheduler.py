@@ -194,7 +194,7 @@ class Scheduler(Queries):
             events.MessagesReceived: self._on_messages,
             events.GossipReceived: self._on_gossip,
             events.SubmitJob: home.intake.on_submit_job,
-            events.SubmitJobs: lambda fx, event: home.intake.on_submit_jobs(fx, event.jobs),
+            events.SubmitJobs: home.on_submit_jobs,
             events.CancelJob: home.on_cancel_job,
             events.HoldJob: home.on_hold_job,
             events.ReleaseJob: home.on_release_job,

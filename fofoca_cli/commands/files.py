@@ -11,12 +11,11 @@ from fofoca.archives import NEVER_UNIX_S
 from fofoca.documents import FileDocument
 from fofoca.errors import IncompleteResults
 from fofoca.warning_kinds import as_advice
-from fofoca.wholes import ids_of
-from fofoca.workflows import rerun_body
+from fofoca.wholes import get_whole
 from fofoca_cli import job_body, output
-from fofoca_cli.arguments import FINISHED_JOB_ID, READ_WHOLE, JobTasks
-from fofoca_cli.job_results import finish
+from fofoca_cli.arguments import READ_WHOLE, WHOLE_ID, JobTasks
 from fofoca_cli.progress import transfer_progress
+from fofoca_cli.reruns import report, rerun_options
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.repeated_commands import require_own_process
@@ -25,6 +24,7 @@ from fofoca_cli.wholes import checked, this_run_option
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from scheduler.model.options import OPTIONS
+lazy from fofoca.reruns import Rerun
 lazy from fofoca.sync import copy_again
 
 SHORT_DIGEST = slice(len("sha256:"), len("sha256:") + 12)
@@ -70,7 +70,7 @@ def _print_paths(paths: list[Path], *, as_json: bool) -> None:
 
 
 @click.command(short_help="Run a finished job or workflow again.")
-@click.argument("job", type=FINISHED_JOB_ID, metavar="ID")
+@click.argument("job", type=WHOLE_ID, metavar="ID")
 @click.option("--failed", is_flag=True, help="Repeat only the tasks and steps that did not succeed.")
 @click.option(
     "--new-ids/--same-ids",
@@ -80,11 +80,22 @@ def _print_paths(paths: list[Path], *, as_json: bool) -> None:
 )
 @click.option("--memory", metavar="SIZE", help="Request this memory for each task, or for each node of a script.")
 @click.option("--time", "time_limit", metavar="TIME", help="Use this time limit, such as 90m or 2h.")
+@rerun_options
+@click.option("--test-only", is_flag=True, help="Submit nothing, and show what would run.")
 @click.option("--wait", is_flag=True, help="Wait for the new jobs, and exit with code 1 unless they succeeded.")
 @click.option("--json", "as_json", is_flag=True, help="Print the new job IDs by name.")
 @connect.connection_options
 def rerun(
-    job: int, failed: bool, new_ids: bool | None, memory: str | None, time_limit: str | None, wait: bool, as_json: bool
+    job: int,
+    failed: bool,
+    new_ids: bool | None,
+    memory: str | None,
+    time_limit: str | None,
+    start_from: tuple[str, ...],
+    no_resume: bool,
+    test_only: bool,
+    wait: bool,
+    as_json: bool,
 ) -> None:
     """Submit a finished job again, and print the ID of each new job.
 
@@ -99,37 +110,35 @@ def rerun(
         require_own_process()
     options = {"memory": memory, "time": time_limit}
     changes = job_body.fields_of(options, (row for row in OPTIONS if row.name in options))
-    body = rerun_body(failed, new_ids, **changes)
+    body = Rerun(job, start_from, no_resume, test_only).body(failed, new_ids=new_ids, **changes)
     if uploads := _current_files(job):
         body["uploads"] = uploads
         click.get_current_context().meta[job_body.SYNCED] = True
     with job_body.errors_with_option_names() if changes else nullcontext():
         accepted = connect.agents().rerun_job(job, body).json()
-    output.print_warnings(accepted)
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
-    ids = accepted["jobs"]
-    if as_json:
-        output.print_json(ids)
-    else:
-        print(*ids.values(), sep="\n")
-    finish(ids_of(accepted), ".", wait=wait)
+    if not test_only:  # The user has selected the tasks, so their reasons add nothing.
+        accepted.pop("plan", None)
+    report(accepted, ".", as_json=as_json, wait=wait, test_only=test_only)
 
 
 def _current_files(job_id: int) -> dict[str, list[str]]:
     """Upload the current directory if the caller's job ran in a copy of it. Return the replacements for its uploads."""
     agents = connect.agents()
     try:
-        job = agents.get_job(job_id, count=1).json()
-        manifest = job["asked"].get("sync_manifest")
-        if not manifest or job["owner"] != agents.get_identity().json()["user"]:
+        job = get_whole(agents, job_id)
+        newest = {run["name"]: run["sync_manifest"] for run in job.get("runs", ()) if run["current"]}
+        manifests = {job["asked"].get("sync_manifest", ""), *newest.values()} - {""}
+        if not manifests or job["owner"] != agents.get_identity().json()["user"]:
             return {}
     except ApiProblem:  # The request for the rerun reports this in its own terms.
         return {}
     if any(task.get("row") for task in job["tasks"]):
-        print_warning(as_advice("each task keeps its row. To use an edited table, submit the sweep again"))
+        print_warning(as_advice(f"each task keeps its row. For an edited table, use `fofoca submit --rerun {job_id}`"))
     with transfer_progress("uploading") as progress:
-        return copy_again(agents, manifest, print_warning, progress)
+        copies = [copy_again(agents, manifest, print_warning, progress) for manifest in sorted(manifests)]
+    return {old: new for replacements in copies for old, new in replacements.items()}
 
 
 def _expiry(file: FileDocument) -> str:

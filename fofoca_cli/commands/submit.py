@@ -6,13 +6,15 @@ from typing import Any
 import click
 
 from fofoca.documents import ForecastDocument
-from fofoca.wholes import ids_of
 from fofoca_cli import job_body, output
+from fofoca_cli.arguments import WHOLE_ID
 from fofoca_cli.explanation import cause_lines, conclusion_lines
 from fofoca_cli.job_results import finish
 from fofoca_cli.options import job
+from fofoca_cli.reruns import report, rerun_options
 from fofoca_cli.support import connect
 from fofoca_cli.support.repeated_commands import require_own_process
+lazy from fofoca.reruns import Rerun
 lazy from fofoca_cli.commands.schedule import create, summary
 lazy from fofoca_cli.workflow_file import submit_workflow
 
@@ -23,13 +25,14 @@ lazy from fofoca_cli.workflow_file import submit_workflow
 @click.option(
     "--rerun",
     metavar="ID",
-    type=click.IntRange(min=1),
-    help="With --file, submit only the steps that did not succeed in the workflow of this job.",
+    type=WHOLE_ID,
+    help="Run only what this earlier job or workflow lacks, or what has changed.",
 )
+@rerun_options
 @job.sync_option
 @job.pip_option
 @click.option("--wait", is_flag=True, help="Wait for the job to finish, and exit with code 1 unless it succeeded.")
-@click.option("--test-only", is_flag=True, help="Show where and when the job would start, without submitting it.")
+@click.option("--test-only", is_flag=True, help="Submit nothing, and show when the job would start or what would run.")
 @click.option("--json", "as_json", is_flag=True, help="Print the result as JSON.")
 @click.option("--every", metavar="TIMES", help="Run the job on a schedule: 10m, day@03:00 or '0 3 * * *'.")
 @click.option(
@@ -51,6 +54,8 @@ def submit(
     command: tuple[str, ...],
     workflow: str | None,
     rerun: int | None,
+    start_from: tuple[str, ...],
+    no_resume: bool,
     pip: tuple[str, ...],
     as_json: bool,
     test_only: bool,
@@ -78,6 +83,7 @@ def submit(
     fofoca submit --upload data.csv --artifact out.txt -- ./analyze
     fofoca submit --pip requirements.txt --upload train.py -- python3 train.py
     fofoca submit --file pipeline.toml
+    fofoca submit --rerun last --each-row edited.csv -- ./train {rate}
     fofoca submit --every day@03:00 --name backup --image backup -- backup
     """
     if wait or given.get("sync"):
@@ -85,19 +91,14 @@ def submit(
     times = {"every": every, "timezone": timezone, "overlap": overlap, "missed": missed, "from-service": from_service}
     if pip and (workflow is not None or every is not None):
         raise click.UsageError("--pip cannot be combined with --file or --every. Use a step's `pip` key, or an image.")
-    _require_file(rerun, workflow)
+    earlier = _rerun(rerun, start_from, no_resume, test_only, given["strict"] or every is not None)
     if wait and (test_only or every is not None):
         raise click.UsageError("--wait cannot be combined with --test-only or --every, which start no job.")
     if workflow is not None:
-        incompatible = {
-            "a command": command,
-            "--name": given["name"],
-            "--test-only": test_only,
-            "--export": given["export"],
-        }
-        incompatible |= {f"--{name}": value for name, value in times.items()}
-        ids = _submit_workflow(workflow, given, incompatible, as_json, rerun)
-        finish(ids, os.path.dirname(workflow) or ".", wait=wait)
+        incompatible = {"a command": command, "--name": given["name"], "--export": given["export"]}
+        _refuse_with_file(incompatible | {f"--{name}": value for name, value in times.items()})
+        jobs = submit_workflow(workflow, given, earlier, test_only=test_only)
+        report(jobs, os.path.dirname(workflow) or ".", as_json=as_json, wait=wait, test_only=test_only)
         return
     if every is not None:
         _create_schedule(command, given, times, test_only=test_only, as_json=as_json)
@@ -105,6 +106,15 @@ def submit(
     for name, value in times.items():
         if value is not None:
             raise click.UsageError(f"--{name} requires --every.")
+    if earlier is not None:
+        report(job_body.rerun_job(command, given, pip, earlier), ".", as_json=as_json, wait=wait, test_only=test_only)
+    else:
+        _submit_job(command, given, pip, test_only=test_only, as_json=as_json, wait=wait)
+
+
+def _submit_job(
+    command: tuple[str, ...], given: dict[str, Any], pip: tuple[str, ...], *, test_only: bool, as_json: bool, wait: bool
+) -> None:
     if test_only:
         forecast = job_body.submit_job(command, given, test_only=1)
         if as_json:
@@ -121,9 +131,14 @@ def submit(
     finish([accepted["id"]], ".", wait=wait)
 
 
-def _require_file(rerun: int | None, workflow: str | None) -> None:
-    if rerun is not None and workflow is None:
-        raise click.UsageError("--rerun requires --file. To repeat a job unchanged, use `fofoca job rerun`.")
+def _rerun(
+    job_id: int | None, start_from: tuple[str, ...], no_resume: bool, test_only: bool, is_excluded: bool
+) -> Rerun | None:
+    if job_id is None and (start_from or no_resume):
+        raise click.UsageError(f"{'--from' if start_from else '--no-resume'} requires --rerun.")
+    if job_id is not None and is_excluded:
+        raise click.UsageError("--rerun cannot be combined with --strict or --every.")
+    return None if job_id is None else Rerun(job_id, start_from, no_resume, test_only)
 
 
 def _create_schedule(
@@ -136,23 +151,10 @@ def _create_schedule(
         print(summary(schedule_status, dry_run=test_only))
 
 
-def _submit_workflow(
-    path: str, given: dict[str, Any], incompatible: dict[str, Any], as_json: bool, rerun: int | None
-) -> list[int]:
+def _refuse_with_file(incompatible: dict[str, Any]) -> None:
     for name, value in incompatible.items():
         if value:
             raise click.UsageError(f"--file cannot be combined with {name}.")
-    accepted = submit_workflow(path, given, rerun)
-    output.print_warnings(accepted)
-    if as_json:
-        output.print_json(accepted["jobs"])
-    else:
-        print(*accepted["jobs"].values(), sep="\n")
-    if workflow := accepted.get("workflow"):
-        click.echo(
-            f"fofoca: The workflow's ID is {workflow}. `fofoca job wait {workflow}` waits for all steps.", err=True
-        )
-    return ids_of(accepted)
 
 
 def forecast_text(forecast: ForecastDocument) -> str:

@@ -41,6 +41,7 @@ from node.api.jobs import (
     job_results,
     job_routes,
     queue,
+    reruns,
     search,
     timeline,
     update_job,

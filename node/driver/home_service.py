@@ -16,7 +16,7 @@ from trio.lowlevel import ParkingLot
 
 from cluster.store.quorum import Change
 from node.base import logs
-from node.base.errors import Busy, Conflict, InvalidValue
+from node.base.errors import Busy, Conflict, InvalidValue, UnknownImage
 from node.driver.cluster_limits import ClusterLimits
 from node.driver.driver import SchedulerDriver
 from node.driver.home_activity import HomeActivity
@@ -250,8 +250,7 @@ class HomeService:
         for index, spec in enumerate(specs):
             with _at_position(index):
                 resolved = await self.resolve_spec(owner, spec)
-            step = steps[index] if steps else Step(spec)
-            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), step.needs, rerun_of=step.rerun_of))
+            jobs.append(SubmitJob(owner, resolved, unix_s, _key_of(key, index), steps[index].needs if steps else ()))
         ids = await self._commit(SubmitJobs(tuple(jobs), unix_s))
         assert isinstance(ids, list)
         if self.on_submitted is not None:
@@ -263,11 +262,44 @@ class HomeService:
         if not self.has_rerun(owner, key):
             self._require_storage()
         unix_s = time.time()
-        jobs = [
-            SubmitJob(owner, step.spec, unix_s, _key_of(key, index), step.needs, rerun_of=step.rerun_of)
+        return cast("list[int]", await self._commit(SubmitJobs(self._submissions(owner, steps, key, unix_s), unix_s)))
+
+    def check_steps(self, owner: str, steps: Sequence[Step]) -> None:
+        """Raise the errors with which the scheduler would refuse `resubmit`, without submitting anything."""
+        self.machine.check_submissions(self._submissions(owner, steps, key="", unix_s=time.time()))
+
+    def _submissions(self, owner: str, steps: Sequence[Step], key: str, unix_s: float) -> tuple[SubmitJob, ...]:
+        stores_whole = self.machine.version.allows(11)
+        return tuple(
+            SubmitJob(
+                owner,
+                step.spec,
+                unix_s,
+                _key_of(key, index),
+                step.needs,
+                rerun_of=step.rerun_of,
+                whole=step.whole if stores_whole else None,
+            )
             for index, step in enumerate(steps)
-        ]
-        return cast("list[int]", await self._commit(SubmitJobs(tuple(jobs), unix_s)))
+        )
+
+    async def resolve_all(self, owner: str, specs: Sequence[JobSpec], existing: Mapping[str, JobSpec]) -> list[JobSpec]:
+        """Resolve a list of jobs. Unchanged config files retain the ciphertext of the job with their name."""
+        resolved = []
+        for index, spec in enumerate(specs):
+            with _at_position(index):
+                earlier = msgspec.structs.replace(existing.get(spec.name, spec), image="")  # The tag may have moved.
+                resolved.append(await self.resolve_spec(owner, spec, earlier))
+        return resolved
+
+    async def has_other_image(self, owner: str, spec: JobSpec) -> bool:
+        """Return whether the name of a stored job's image now stands for other content in this cluster."""
+        if not spec.has_image:
+            return False
+        try:
+            return await self._images.digest_of(spec.image, owner, may_pull=False) != spec.image_digest
+        except UnknownImage:
+            return False
 
     def has_rerun(self, owner: str, key: str) -> bool:
         """Return whether a list of jobs was submitted with this idempotency key."""

@@ -6,7 +6,9 @@ from collections.abc import Iterator
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.reruns import successes
+from scheduler.home.runs import runs_of
 from scheduler.model.errors import OperationNotAllowed, UnknownJob
+from scheduler.model.job import JobSpec
 from scheduler.model.spec.transfers import MERGED_INPUT, Input, inputs_not_passed_on
 
 CALL_INPUTS = ".fofoca/needs/"
@@ -29,12 +31,12 @@ def artifacts_of(jobs: JobTable, owner: str, source: Input) -> list[tuple[str, s
     job, element = jobs.find(source.job) or (None, None)
     if job is None or job.record.owner != owner:
         raise UnknownJob("you have no job with this ID, or it is no longer in the job history")
-    has_finished = job.finished if element is None else job.task_state(element).final
+    runs = [run for run in runs_of(jobs, job) if element is None or element in run.indices]
+    has_finished = all(run.finished for run in runs) if element is None else runs[-1].task_state(element).final
     if not has_finished:
         raise OperationNotAllowed("it has not finished. Add a dependency on it")
-    spec = job.spec
     archives = []
-    for index, digest in _produced(jobs, job, element):
+    for spec, index, digest in _produced(jobs, job, element):
         below = ""
         if spec.array is not None and element is None:
             below += f"/{spec.element_of(index)}"
@@ -57,14 +59,14 @@ def node_with_inputs(jobs: JobTable, job: Job) -> str:
     return max(counts, key=counts.__getitem__, default="")
 
 
-def _produced(jobs: JobTable, job: Job, element: int | None) -> Iterator[tuple[int, str]]:
+def _produced(jobs: JobTable, job: Job, element: int | None) -> Iterator[tuple[JobSpec, int, str]]:
     for index, run in sorted(successes(jobs, job).items()):
         if element not in (None, index):
             continue
         for member in run.element_tasks(index):
             result = run.task(member).result
             if result is not None and result.artifacts:
-                yield member, result.artifacts
+                yield run.spec, member, result.artifacts
 
 
 def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
@@ -73,4 +75,4 @@ def archives_of_input(jobs: JobTable, identifier: str) -> list[str]:
     job, element = jobs.find(int(job_id)) or (None, None)
     if job is None or job.record.owner != owner:
         return []
-    return [f"{owner}/{digest}" for _, digest in _produced(jobs, job, element)]
+    return [f"{owner}/{digest}" for *_, digest in _produced(jobs, job, element)]

@@ -51,6 +51,7 @@ from scheduler.home.partition_choice import move
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
 from scheduler.home.requeue import Requeues
+from scheduler.home.reruns import superseded_tasks
 from scheduler.home.reserved_nodes import ReservedNodes
 from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.retention import JobRetention
@@ -72,6 +73,7 @@ from scheduler.model.events import (
     HoldJob,
     ReleaseJob,
     RemovedHomeStatuses,
+    SubmitJobs,
     UpdateJob,
     WithdrawJobs,
 )
@@ -408,6 +410,15 @@ class Home(Component):
         fx.job_changed(job.id)
         if job.placeable and not job.queue_status.wanted and self._fast_path.is_open(fx.now):
             self._fast_path.place(fx, job)
+
+    def on_submit_jobs(self, fx: Effects, event: SubmitJobs) -> list[int]:
+        """Accept all jobs or none. A rerun cancels the waiting tasks of earlier runs that it replaces or removes."""
+        ids = self.intake.on_submit_jobs(fx, event.jobs)
+        for job in filter(None, map(self._jobs.get, ids)):
+            for run, tasks in superseded_tasks(self._jobs, job) if job.record.rerun_of else ():
+                verb = "removed" if run is job else "replaced"
+                self._cancel(fx, run, f"{verb} by the rerun {job.id}", run.select_positions(tasks))
+        return ids
 
     def on_cancel_job(self, fx: Effects, event: CancelJob) -> None:
         """Cancel all or some of a job's unfinished tasks. Tasks that were never attempted need no individual work."""

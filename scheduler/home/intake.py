@@ -24,6 +24,7 @@ from scheduler.home.needs import with_needs
 from scheduler.home.notices import notify_submitted
 from scheduler.home.queue_client import QueueClient
 from scheduler.home.quota_reporter import QuotaReporter
+from scheduler.home.reruns import require_one_writer
 from scheduler.home.user_holds import OWNER
 from scheduler.model.environment import base_of
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed, Overloaded
@@ -181,7 +182,7 @@ class Intake(Component):
                 if checked.workflow == NEW_WORKFLOW:
                     workflow = workflow or str(self._job_ids.allocate())
                     checked = msgspec.structs.replace(checked, workflow=workflow)
-                if needed := [(ids[dependency], specs[dependency]) for dependency in event.needs]:
+                if needed := [(ids[need], specs[need]) if isinstance(need, int) else need for need in event.needs]:
                     checked = with_needs(checked, needed, passes_on=not self._cluster_version.allows(11))
                 specs.append(checked)
                 ids.append(self._accept(fx, event, checked))
@@ -199,9 +200,10 @@ class Intake(Component):
         for position, (event, id_) in enumerate(zip(events, earlier_ids, strict=True)):
             try:
                 if event.needs:  # The IDs are not assigned yet, so validate with placeholders.
-                    placeholders = [(dependency + 1, events[dependency].spec) for dependency in event.needs]
-                    validate(with_needs(event.spec, placeholders))
+                    needed = [(need + 1, events[need].spec) if isinstance(need, int) else need for need in event.needs]
+                    validate(with_needs(event.spec, needed))
                 if id_ is None:
+                    require_one_writer(self._jobs, event)
                     specs_or_ids.append(self.validate_submission(event))
                     size += self._size
                 else:

@@ -123,6 +123,10 @@ class JobTable(dict[int, Job]):
         ids = self._reruns.get(record.rerun_of or record.id)
         return ids[-1] if ids and ids[-1] > record.id else 0
 
+    def with_first_run(self, job_id: int) -> list[Job]:
+        """Return a job and its reruns, as far as they are in the table."""
+        return [self[run] for run in (job_id, *self._reruns.get(job_id, ())) if run in self]
+
     def earlier_runs(self, rerun: Job) -> list[int]:
         """Return the IDs of the jobs that a rerun repeats. The first one may have left the history."""
         first = rerun.record.first_run
@@ -172,6 +176,13 @@ class JobTable(dict[int, Job]):
         """Return whether an ID may belong to an archived job that `find` does not have yet."""
         first, last = self.archived.get(home_number(id_), (0, -1))
         return first <= id_ <= last and id_ not in self._searched and self.resolve(id_) is None
+
+    def jobs_to_recall(self, ids: Iterable[int]) -> list[int]:
+        """Return the IDs to search in the archive before all runs of these jobs are known."""
+        needed = set(ids)
+        for job, _ in filter(None, [self.resolve(id_) for id_ in needed]):
+            needed |= {job.record.first_run, job.spec.original_job or job.id}
+        return sorted(filter(self.must_recall, needed))
 
     def recall(self, event: JobsRecalled) -> None:
         if event.generation != self.generation:

@@ -16,9 +16,9 @@ from scheduler.core.effects import Effects
 from scheduler.home.dependencies import JobProgress, has_exited
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.reruns import completed_tasks, progress_with_reruns, repeated_id
+from scheduler.home.reruns import progress_with_reruns, successes
+from scheduler.home.runs import runs_of
 from scheduler.model.actions import RecallJobs
-from scheduler.model.job import State
 from scheduler.model.job_id import home_number
 from scheduler.model.messages import BATCH_MAX, WatchedJobStatus, WatchJob
 from scheduler.model.ranges import Ranges, index_ranges
@@ -99,7 +99,7 @@ class JobWatches(Component):
             self._task_dependents.setdefault(key, {})[dependent] = None
         self._open[key] = NOTHING_YET
         job_id, _ = target
-        if self._view.home_of(job_id) == self._me and not self._jobs.must_recall(job_id):
+        if self._view.home_of(job_id) == self._me and not self._jobs.jobs_to_recall([job_id]):
             resolved = self._resolve_for_owner(*key)
             if resolved is None:
                 self._progress[key] = JobProgress(known=False)
@@ -217,10 +217,7 @@ class JobWatches(Component):
         """Send a job's status now, and again when it changes. Another owner's job is reported as unknown."""
         resolved = self._resolve_for_owner(watch.job, watch.task, watch.owner)
         job, index = resolved or (None, None)
-        needed_ids = {watch.job}
-        if job is not None and watch.task_by_task:
-            needed_ids.add(repeated_id(job))
-        if any(map(self._jobs.must_recall, needed_ids)):
+        if needed_ids := self._jobs.jobs_to_recall([watch.job]):
             self._deferred.setdefault((home, watch), set()).update(needed_ids)
             fx.act(RecallJobs())
             return
@@ -258,7 +255,7 @@ class JobWatches(Component):
         ago_s = -1.0 if progress.begun_s is None else max(0.0, now - progress.begun_s)
         ranges: Ranges = ()
         if watch.task_by_task:
-            indices = sorted(index for index in completed_tasks(self._jobs, job) if index > watch.past)
+            indices = sorted(index for index in successes(self._jobs, job) if index > watch.past)
             ranges = tuple(index_ranges(indices))
         page = ranges[:BATCH_MAX]
         more = len(ranges) > BATCH_MAX
@@ -280,7 +277,7 @@ class JobWatches(Component):
         """Send a changed job's status to its watchers, immediately if the job has finished and otherwise after a short
         delay.
         """
-        if job.record.rerun_of or job.spec.original_job:
+        if self._watched and (job.record.rerun_of or job.spec.original_job or self._jobs.reruns_of(job)):
             self._on_rerun_changed(fx, job)
         watched = self._watched.get(job.id)
         if watched is None or (watched.sent == self._status_fingerprint(job) and not has_exited(job)):
@@ -289,7 +286,7 @@ class JobWatches(Component):
             self._timers.cancel(("watched_job", job.id))
             self._notify(fx, job.id, only_changed=False)
             job.changed_tasks = None
-            if job.state is State.SUCCEEDED:
+            if progress_with_reruns(self._jobs, job, None, fx.now).succeeded:
                 del self._watched[job.id]
             else:
                 self._expire_watchers_later(fx, job.id)
@@ -298,7 +295,7 @@ class JobWatches(Component):
             self._timers.set_if_unset(("watched_job", job.id), fx.now + pause_s)
 
     def _on_rerun_changed(self, fx: Effects, rerun: Job) -> None:
-        for job_id in self._jobs.earlier_runs(rerun):
+        for job_id in (run.id for run in runs_of(self._jobs, rerun) if run is not rerun):
             watched = self._watched.get(job_id)
             if watched is not None and (has_exited(rerun) or watched.announced_rerun < rerun.id):
                 watched.announced_rerun = max(watched.announced_rerun, rerun.id)
@@ -311,11 +308,7 @@ class JobWatches(Component):
 
     def _on_watchers_expired(self, _fx: Effects, job_id: int) -> None:
         job = self._jobs.get(job_id)
-        if job is None:
-            runs: tuple[Job, ...] = ()
-        else:
-            runs = (job, *self._jobs.reruns_of(job), *self._jobs.continuations_of(job_id))
-        if all(map(has_exited, runs)):
+        if job is None or all(map(has_exited, runs_of(self._jobs, job))):
             self._watched.pop(job_id, None)
 
     def on_watched_job_timer(self, fx: Effects, job_id: int) -> None:

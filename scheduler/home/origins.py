@@ -1,11 +1,10 @@
 """Give the rerun of a script the identity of its first job, as a requeued job has in Slurm."""
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
-from scheduler.home.reruns import active_tasks
-from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.job import JobSpec, Origin
 from scheduler.model.task import count_restarts
 
@@ -14,30 +13,24 @@ def with_origin(jobs: JobTable, job: Job, spec: JobSpec, *, continues: bool) -> 
     """Return the spec of a rerun of `job` with its origin.
 
     A rerun that `continues` the job has its IDs. Any other rerun inherits only the shape of its array.
-    Raises OperationNotAllowed if another rerun is still continuing one of the tasks.
     """
     if spec.script is None:
         return spec
     # The reruns of releases before 0.7 have no origin, but refer to their first job.
     first = jobs.get(job.record.first_run, job)
-    is_partial = len(job.indices) < len(first.indices)
+    is_partial = job.record.whole is UNSET and len(job.indices) < len(first.indices)
     source = first if is_partial else job
     origin = job.spec.origin
     if origin is None or (not origin.job and _is_complete(origin, job.spec)):
         origin = Origin(source.id, source.spec.array)
+    if origin.array is not None and spec.array is not None and _is_complete(origin, spec):
+        spec = replace(spec, array=replace(origin.array, throttle=spec.array.throttle))  # It has the original step.
     if not continues:
         return replace(spec, origin=None if _is_complete(origin, spec) else Origin(job=0, array=origin.array))
-    continuations = list(jobs.continuations_of(origin.job))
-    earlier = [job, *continuations]
-    active = active_tasks(continuations)
+    earlier = [job, *jobs.continuations_of(origin.job)]
     runs: list[tuple[int, int]] = []
     previous_count = None
     for index in spec.indices():
-        if index in active:  # Both runs would write the same files.
-            raise OperationNotAllowed(
-                f"Cannot rerun task {index} of job {job.id}, because job {active[index].id} already repeats it. "
-                "Wait for that job, or cancel it."
-            )
         count = max((_runs(run, index) for run in earlier if index in run.indices), default=0)
         if count != previous_count:
             runs.append((index, count))

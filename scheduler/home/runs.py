@@ -51,8 +51,7 @@ def current_steps(jobs: JobTable, job: Job) -> dict[str, Job]:
     A job outside a workflow is its only step. The state of a step is that of its `current_runs`, not that of this run.
     """
     if job.spec.workflow:
-        owned = jobs.by_owner.get(job.record.owner, {}).values()
-        members = sorted((run for run in owned if run.spec.workflow == job.spec.workflow), key=lambda run: run.id)
+        members = sorted(jobs.of_workflow(job.spec.workflow), key=lambda run: run.id)
     else:
         members = runs_of(jobs, job)[-1:]
     newest = {run.spec.name: run for run in members}

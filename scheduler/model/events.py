@@ -56,8 +56,11 @@ class SubmitJob(Event, frozen=True, gc=False):
 
     A repeated submission with the same owner and key returns the ID of the first.
     """
-    needs: tuple[int, ...] = ()
-    """In `SubmitJobs`, the positions of the earlier jobs that must succeed first and provide their artifacts."""
+    needs: tuple[int | tuple[int, JobSpec], ...] = ()
+    """In `SubmitJobs`, the jobs that must succeed first and provide their artifacts.
+
+    Each is the position of an earlier job in the list, or the ID and the spec of an existing job.
+    """
     is_replacement: bool = False
     """Whether the job takes the place of another one. Its owner's limits on unfinished jobs then do not apply."""
     rerun_of: int = 0

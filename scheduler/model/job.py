@@ -274,6 +274,8 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The memory that a site's container is expected to need. Users cannot set this field."""
     row_sizes: RowSizes | None = None
     """The amounts that `rows.resources` stands for (see `row_sizes.py`). Users cannot set this field."""
+    own_variables: tuple[str, ...] | None = None
+    """The names that the submitter has set, if the rest of `env` is known to come from the submitter's shell."""
 
     @property
     def original_job(self) -> int:

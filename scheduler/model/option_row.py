@@ -68,6 +68,8 @@ class Option(NamedTuple):
     """The cluster version that introduced the option, if the previous release lacks it. See `cluster_version.py`."""
     fast: FastPath = FastPath.NONE
     """The fastest way to start a task that uses the option. A section's row and the field's row must both allow it."""
+    defines: bool = False
+    """Whether the option is part of a job's definition. After a change, a rerun also repeats the finished tasks."""
     common: bool = False
     """Whether the help lists the option first, among the common options."""
     short: str = ""

@@ -16,6 +16,7 @@ _SET_BY_THE_AGENT = (
     Option("", "image_digest", API_ONLY, "The resolved image.", fast=TEMPLATE),
     Option("", "workflow", API_ONLY, "The job's workflow.", fast=TEMPLATE),
     Option("", "origin", API_ONLY, "The job that a rerun continues.", fast=TEMPLATE),
+    Option("", "own_variables", API_ONLY, "The variables that are not inherited.", fast=TEMPLATE),
     Option("", "nodes_needed", API_ONLY, "The estimated size of a flexible gang.", fast=TEMPLATE),
     Option("", "user", API_ONLY, "The host account.", fast=RANGE),
     Option("", "row_sizes", API_ONLY, "The resources of each row.", since=11, fast=TEMPLATE),

@@ -52,7 +52,7 @@ class LedgerQueries:
     def jobs_to_recall(self, ids: Iterable[int]) -> tuple[list[int], int]:
         """Return the IDs that `find_job` needs from the archive, and the generation for `JobsRecalled`."""
         table = self._home.jobs
-        return [id_ for id_ in ids if table.must_recall(id_)], table.generation
+        return table.jobs_to_recall(ids), table.generation
 
     def update_growth(self, job_id: int, spec: JobSpec) -> Draws:
         """Return what a new spec would add to the limits on unfinished jobs. Raises UnknownJob."""

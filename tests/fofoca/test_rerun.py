@@ -7,6 +7,7 @@ from typing import cast
 import pytest
 
 from fofoca.operations import Operations
+from fofoca.reruns import Rerun
 
 
 @pytest.mark.parametrize(
@@ -18,9 +19,8 @@ def test_rerun_returns_the_same_step_or_the_first_new_job(new_jobs: dict[str, in
         yield from ()
         return value
 
-    operations = SimpleNamespace(
-        status=lambda *_: respond(SimpleNamespace(name="b")), rerun=lambda *_: respond(new_jobs)
-    )
+    job = SimpleNamespace(json=lambda: {"name": "b"})
+    operations = SimpleNamespace(_get=lambda *_: respond(job), rerun=lambda *_: respond({"jobs": new_jobs}))
     with pytest.raises(StopIteration) as finished:
-        next(Operations.rerun_job(cast(Operations, operations), 1001, True))
+        next(Operations.rerun_job(cast(Operations, operations), Rerun(1001), True, None))
     assert finished.value.value == expected

@@ -88,6 +88,8 @@ async def admit[Result](
             if change.source is Source.DEFINITION and kind in (Work.JOB, Work.SCHEDULE):
                 may_sync = kind is Work.JOB and not dry_run
                 spec, context_warnings = with_context(context, change.new, submitter, may_sync=may_sync)
+                if spec.env is not change.new.env and context.services.jobs.machine.version.allows(11):
+                    spec = replace(spec, own_variables=tuple(dict(change.new.env)))
                 change = replace(change, new=spec)
                 warnings += context_warnings
             elif change.source is Source.DEFINITION and kind is Work.SERVICE:

@@ -1,4 +1,4 @@
-"""Give a rerun another memory request, time limit, uploads or definition, as if it had been submitted with them."""
+"""Give a rerun another memory request, time limit or uploads, as if it had been submitted with them."""
 
 from collections.abc import Iterator, Mapping
 
@@ -9,13 +9,14 @@ from node.base.errors import Conflict, InvalidValue
 from node.files.exchange import FileExchange
 from scheduler.core.clock import format_time
 from scheduler.home.deadlines import latest_start_unix_s
-from scheduler.home.job_table import JobTable
-from scheduler.home.jobs import Job
+from scheduler.home.workflows import History
 from scheduler.model.array_rows import without_row_resource
-from scheduler.model.formatting import format_duration, format_size
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice
 from scheduler.model.resize import resized
+
+KILL_S = 2.0
+"""The time that a node may need to kill a task after its stop grace period."""
 
 
 def with_memory(spec: JobSpec, memory_bytes: int) -> JobSpec:
@@ -104,62 +105,10 @@ def with_changes(
     return [*specs[:position], spec, *specs[position + 1 :]]
 
 
-def require_same_shape(
-    jobs: JobTable, workflow: str, specs: Mapping[str, JobSpec], needs: Mapping[str, tuple[str, ...]]
-) -> None:
-    """Raise Conflict unless these steps have the names, dependencies and array indices of a workflow's first run."""
-    members = {job.id: job.spec for job in jobs.values() if job.spec.workflow == workflow}
-    first_runs = {spec.name: spec for _, spec in sorted(members.items(), reverse=True)}
-    advice = "Submit it as a new workflow."
-    for name in sorted(first_runs.keys() ^ specs.keys()):
-        raise Conflict(f"Cannot rerun the workflow, because the step {name} was added or removed. {advice}")
-    for name, first in first_runs.items():
-        first_needs = {members[need.job].name for need in first.queueing.after if need.job in members}
-        if first_needs != set(needs[name]):
-            raise Conflict(f"Cannot rerun the workflow, because the needs of the step {name} have changed. {advice}")
-        if _indices(first) != _indices(specs[name]):
-            raise Conflict(f"Cannot rerun the workflow, because the array of the step {name} has changed. {advice}")
-
-
-def _indices(spec: JobSpec) -> tuple[object, ...] | None:
-    array = spec.array
-    return None if array is None else (array.first, array.last, array.step, array.listed)
-
-
-def with_links(corrected: JobSpec, planned: JobSpec) -> JobSpec:
-    """Return a step's new definition with the dependencies, the inputs and the array tasks of its planned rerun."""
-    queueing = replace(corrected.queueing, after=planned.queueing.after, after_any=planned.queueing.after_any)
-    files = replace(corrected.files, inputs=planned.files.inputs)
-    array = corrected.array
-    if array is not None and planned.array is not None:
-        tasks = planned.array
-        array = replace(array, first=tasks.first, last=tasks.last, step=tasks.step, listed=tasks.listed)
-    return replace(corrected, queueing=queueing, files=files, array=array)
-
-
-def describe_lost_increases(jobs: JobTable, job: Job, planned: list[JobSpec], changed: list[JobSpec]) -> Iterator[str]:
-    """Yield a warning for each new job that gets less memory or time than the latest rerun, unless by request.
-
-    `planned` has the specs that repeat `job` or its workflow, and `changed` has them with the caller's changes.
-    """
-    if job.spec.workflow:
-        runs = [run for run in jobs.values() if run.spec.workflow == job.spec.workflow]
-    else:
-        runs = jobs.reruns_of(job)
-    latest_runs = {run.spec.name: run for run in sorted(runs, key=lambda run: run.id)}
-    for before, spec in zip(planned, changed, strict=True):
-        latest = latest_runs.pop(spec.name, None)
-        if latest is None:
-            continue
-        options = []
-        if before.request.memory_bytes == spec.request.memory_bytes < latest.spec.request.memory_bytes:
-            options.append(f"--memory {format_size(latest.spec.request.memory_bytes)}")
-        latest_limit_s = latest.spec.time_limit_s or 0
-        is_time_unchanged = spec.time_limit_s in (None, before.time_limit_s)
-        if is_time_unchanged and before.time_limit_s and before.time_limit_s < latest_limit_s:
-            options.append(f"--time {format_duration(latest_limit_s)}")
-        if options:
-            yield (
-                f"{spec.name} has its original request again, although job {latest.id} had {' '.join(options)} "
-                "(if it needs that much, cancel the new job and pass those amounts to the rerun)"
-            )
+def after_stopping_tasks(spec: JobSpec, history: History | None, unix_s: float) -> JobSpec:
+    """Delay a rerun until the cancelled tasks of earlier runs have been killed, if they could write the same files."""
+    stopping = [run.spec.stop_grace_s for run in history.runs if run.stopping] if history is not None else []
+    if not (stopping and spec.is_sole_writer):
+        return spec
+    begin_unix_s = max(spec.queueing.begin_unix_s, unix_s + max(stopping) + KILL_S)
+    return replace(spec, queueing=replace(spec.queueing, begin_unix_s=begin_unix_s))

@@ -24,7 +24,7 @@ async def whole_document(context: RequestContext, first: int, count: int, states
     """Return the whole with a page of its tasks, once it has finished or the request's waiting time has expired."""
     wholes = await _wait(context)
     if workflow := selected_workflow(context):
-        return _workflow(context, workflow, wholes)
+        return _workflow(context, workflow, wholes, await _runs_of_removed_steps(context))
     (whole,) = wholes
     machine = context.services.jobs.machine
     newest = whole.current[-1]
@@ -87,7 +87,9 @@ def _with_run(tasks: Sequence[TaskDocument], run_id: int) -> list[TaskDocument]:
     return [replace(task, run=run_id) for task in tasks]
 
 
-def _workflow(context: RequestContext, workflow: int, wholes: Sequence[Whole]) -> JobDocument:
+def _workflow(
+    context: RequestContext, workflow: int, wholes: Sequence[Whole], removed: list[JobRunDocument]
+) -> JobDocument:
     steps = []
     total = Counter[State]()
     for whole in wholes:
@@ -106,9 +108,17 @@ def _workflow(context: RequestContext, workflow: int, wholes: Sequence[Whole]) -
         counts=_named(total),
         tasks=[],
         asked=AskedDocument(workflow=job.spec.workflow),
-        runs=sorted((run for whole in wholes for run in _runs(whole)), key=attrgetter("id")),
+        runs=sorted([*removed, *(run for whole in wholes for run in _runs(whole))], key=attrgetter("id")),
         steps=steps,
     )
+
+
+async def _runs_of_removed_steps(context: RequestContext) -> list[JobRunDocument]:
+    """Return the runs of the steps that no longer count. A rerun must still recognize their results."""
+    selection = await load_selection(context)
+    steps = selection.steps
+    removed = {run.name: run for run in selection.jobs.values() if run.name not in steps}
+    return [replace(run, current=0) for step in removed.values() for run in _runs(Whole(selection.jobs, step))]
 
 
 def _runs(whole: Whole) -> list[JobRunDocument]:

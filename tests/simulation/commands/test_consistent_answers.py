@@ -71,13 +71,14 @@ def test_list_search_and_failure_groups_agree_before_and_after_archiving(shell):
 
 
 @with_shell
-def test_rerun_warns_if_it_lacks_an_earlier_or_requested_change(shell):
+def test_rerun_keeps_earlier_changes_and_warns_if_it_lacks_a_requested_one(shell):
     shell.start_cluster([HostSpec()])
     (job,) = submit(shell, {**FAILING, "time_limit_s": 300})
     shell.advance(5)
     assert not shell.ok("job", "rerun", job, "--failed", "--memory", "200M", "--time", "1h").err
     shell.advance(5)
-    assert "--memory 200M --time 1h" in shell.ok("job", "rerun", job, "--failed").err
+    asked = request(shell, "GET", f"jobs/{int(shell.ok('job', 'rerun', job, '--failed').out)}")["asked"]
+    assert (asked["memory_bytes"] >> 20, asked["time_limit_s"]) == (200, 3600)
     shell.advance(5)
     mistyped = int(shell.ok("job", "rerun", job, "--failed", "--memory", "900G").out)
     assert f"fofoca job cancel {mistyped}" in shell.ok("job", "rerun", job, "--failed", "--memory", "900M").err
@@ -97,7 +98,7 @@ def test_workflow_rerun_changes_the_memory_of_one_step(shell):
         ids = shell.output(f"fofoca job rerun {jobs['solve']} --failed {options}").split()
         assert [request(shell, "GET", f"jobs/{job}")["asked"]["memory_bytes"] >> 20 for job in ids] == [200, 64]
         shell.advance(5)
-    assert "--memory 200M" in shell.ok("job", "rerun", jobs["prepare"]).err
+    assert "whole workflow" in shell.run("fofoca job rerun last --memory 200M").err
 
 
 @with_shell

@@ -321,6 +321,8 @@ def test_rerun_gets_the_current_files_or_warns(shell: Shell) -> None:
     directory = work_directory(shell, int(shell.ok("job", "rerun", job).out))
     assert [(directory / name).read_text() for name in ("code", "data")] == ["new", "new"]
     assert not (directory / "removed").exists()
+    assert "has not finished" in shell("job", "rerun", job).err
+    shell.advance(30)
     assert "old copy" not in shell.ok("job", "rerun", job, "--wait").err
     operator = shell.with_token("ops", "operator")
     assert "old copy" in operator.ok("job", "rerun", job).err

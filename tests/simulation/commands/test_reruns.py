@@ -181,7 +181,7 @@ def test_first_id_controls_a_held_rerun_and_repeats_its_failure(shell, element):
     shell.finish(latest(shell).id.job, 1)
     assert listed() == []
     ana.ok("job", "rerun", job, "--failed")
-    assert listed() == [f"{index},R,10:00" for index in indices]
+    assert listed() == [f"{index},R,5:00" for index in indices]
 
 
 @with_shell
