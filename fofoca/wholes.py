@@ -51,6 +51,7 @@ class RunEvents:
         self.id = job["id"]
         self._owner = job["owner"]
         self._since_unix_s = min(run["submitted_unix_s"] for run in job["runs"]) - CLOCK_SKEW_MAX_S
+        self._runs: set[int] = set()
         self._others: set[int] = set()
         self.update(job)
 

@@ -55,6 +55,7 @@ def _change_many(send: Send, body: JobActionBody) -> Iterator[JobResult]:
 
 
 def _change_one(send: Send, action: Action, selector: str, reruns: int | None = None) -> JobResult:
+    request: Request[Any]
     if action == "cancel":
         request = API.cancel_job(selector, reruns=reruns)
     else:

@@ -61,7 +61,7 @@ def test_rerun_repeats_only_failed_tasks_and_dependent_steps(lab: CommandLine, t
     second = lab.ok("rerun", first["prepare"], "--failed", "--json").json
     assert list(second) == ["parts", "report"]
     lab.ok("wait", second["report"])
-    assert [task["index"] for task in lab.job(second["parts"])["tasks"]] == [1]
+    assert [task["index"] for task in lab.job(first["parts"])["tasks"] if task["run"] == second["parts"]] == [1]
     lab.ok("download", second["report"], tmp_path)
     assert (tmp_path / "report").read_text() == "seed\n0\n1\n"
     assert f"already rerun as job {second['parts']}" in lab("rerun", first["parts"], "--failed").err

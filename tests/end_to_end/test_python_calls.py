@@ -188,7 +188,7 @@ def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.E
     doomed.job.rerun(failed=True)
     with pytest.warns(library.ClusterWarning, match="already rerun"):
         repeated = job.rerun(failed=True)
-    assert (list(pool.attach_map(repeated)), len(repeated.tasks())) == ([0, 1, 0], 1)
+    assert (list(pool.attach_map(repeated)), [task.job for task in repeated.tasks()].count(job.id)) == ([0, 1, 0], 2)
 
 
 @pytest.mark.parametrize("stops_early", [False, True])

@@ -200,7 +200,8 @@ def test_rerun_of_failed_batches_gives_the_whole_map(pool: library.Executor, tmp
     file.write_text("found")
     again = job.rerun(failed=True)
     assert list(pool.attach_map(again)) == ["", "found"]
-    assert again.logs() == "".join(again.follow()) == ""  # The default is the first task, whose index is 1.
+    assert again.logs() == "".join(again.follow()) == ""
+    assert pool.client.job(again, this_run=True).logs() == ""  # The default is the first task, whose index is 1.
 
 
 def test_rerun_of_a_future_repeats_only_its_failed_calls(pool: library.Executor, tmp_path: Path) -> None:
