@@ -34,6 +34,7 @@ from node.api.framework.services import Services
 from node.api.jobs import (
     advice,
     expected_starts,
+    failures,
     held_tasks,
     holders,
     job_actions,
@@ -53,7 +54,6 @@ from node.api.operations import containers, drains, projects, rebalances, tracki
 from node.api.storage import files, images, registries, secrets, volume_transfers, volumes
 from node.api.tasks import (
     exec_sessions,
-    failures,
     log_transfer,
     peer_certificates,
     signals,

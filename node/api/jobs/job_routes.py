@@ -132,12 +132,13 @@ async def show(context: RequestContext) -> JobDocument:
     first = context.integer("first")
     count = context.integer("count")
     states = read_states(context.text("state"))
+    ranks = context.flag("ranks")
     if wants_whole(context):
-        return redact_for_caller(context, await whole_document(context, first, count, states))
+        return redact_for_caller(context, await whole_document(context, first, count, states, ranks=ranks))
     if wait_s:
         with context.services.long_polls.by(context.principal.name):
             await jobs.wait(job_id, wait_s)
-    view = jobs.machine.job(job_id, first, count, context.tasks, states, ranks=context.flag("ranks"))
+    view = jobs.machine.job(job_id, first, count, context.tasks, states, ranks=ranks)
     return redact_for_caller(context, render.job(view))
 
 

@@ -20,7 +20,9 @@ from scheduler.queries.job_views import chosen_tasks, task_counts
 from scheduler.queries.wholes import Whole, combined_state
 
 
-async def whole_document(context: RequestContext, first: int, count: int, states: Collection[State]) -> JobDocument:
+async def whole_document(
+    context: RequestContext, first: int, count: int, states: Collection[State], *, ranks: bool
+) -> JobDocument:
     """Return the whole with a page of its tasks, once it has finished or the request's waiting time has expired."""
     wholes = await _wait(context)
     if workflow := selected_workflow(context):
@@ -28,7 +30,6 @@ async def whole_document(context: RequestContext, first: int, count: int, states
     (whole,) = wholes
     machine = context.services.jobs.machine
     newest = whole.current[-1]
-    ranks = context.flag("ranks")
     if whole.indices:
         document = _combined(context, whole)
         page = islice(whole.tasks(context.tasks, states, ranks=ranks), first, first + count)

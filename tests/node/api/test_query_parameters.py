@@ -25,6 +25,7 @@ SHARED_READERS = {
     "task": r"chosen_task\(",
     "cache": r"RollingCalls\(|ClusterSearch\(|forward_to_each\(|collect_from_all\(",
     "fields": r"read_fields\(|for_caller\(",
+    "reruns": r"wants_whole\(context",
     "strict": r"admit\(",
     "pins": r"context\.pins\(\)",
     "home": r"at=at_requested_home",

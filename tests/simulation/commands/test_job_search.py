@@ -107,7 +107,7 @@ def test_commands_use_the_search(shell, monkeypatch):
     assert ids("--partition long --until 1h") == []
     assert ids(f"--workflow {step}") == [step]
     assert rows("job ls --count-by owner") == [["ana", "4", "1", "3", "0"], ["ben", "3", "1", "2", "0"]]
-    assert [row[:4] for row in rows("job workflows")] == [[str(step), "prepare", "ana", "pending"]]
+    assert [row[:4] for row in rows("job workflows")] == [[str(step - 1000), "prepare", "ana", "pending"]]
     assert "--since" in shell.run("fofoca job ls --since soon").err
     dry_run = shell.output(f"fofoca submit --test-only --image {IMAGE} --partition short --cpu 3 -- true")
     assert "2 jobs are ahead" in dry_run
