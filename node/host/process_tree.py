@@ -67,7 +67,7 @@ def kill_tree(pid: int) -> None:
     """Kill a process and all its descendants. They are stopped first, so that none can fork meanwhile."""
     stopped: list[int] = []
     for _ in range(STOP_ROUNDS_MAX):
-        new_pids = [process_id for process_id in _tree(pid) if process_id not in stopped]
+        new_pids = [process_id for process_id in tree(pid) if process_id not in stopped]
         if not new_pids:
             break
         for process_id in new_pids:
@@ -77,7 +77,8 @@ def kill_tree(pid: int) -> None:
         _signal(process_id, signal.SIGKILL)
 
 
-def _tree(pid: int) -> list[int]:
+def tree(pid: int) -> list[int]:
+    """Return a process and its descendants."""
     pids = [pid]
     for parent in pids:  # The loop also visits the children that it appends.
         pids += _children(parent)

@@ -4,6 +4,7 @@ A task's record has the checkpoint from which it would resume, and one spare. In
 spare until the checkpoints of all ranks show the same instant. They are then adopted together, in one commit.
 """
 
+import math
 from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
@@ -11,6 +12,7 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.core.records import put_task
 from scheduler.home.jobs import Job
+from scheduler.home.notices import notify_no_checkpoint
 from scheduler.model.actions import RemoveArchives
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import NO_CONDITION
@@ -24,17 +26,23 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
     """Return the (index, digest) from which each task resumes. A rank without a checkpoint gets that of rank 0."""
     if not job.spec.files.resumes:
         return ()
-    digests = {index: _own(job, index) or _own(job, job.spec.element_of(index)) for index in indices}
+    digests = {index: resume_point(job, index) or resume_point(job, job.spec.element_of(index)) for index in indices}
     return tuple((index, digest) for index, digest in digests.items() if digest)
 
 
-def _own(job: Job, index: int) -> str:
+def resume_point(job: Job, index: int) -> str:
+    """Return the digest of a task's own newest checkpoint, which may come from an earlier run, or ""."""
     record = job.task(index)
-    if not job.spec.files.checkpoint_interval_s:
-        for attempt in reversed(record.previous):
-            if attempt.result is not None and attempt.result.artifacts and not attempt.result.unwritten:
-                return attempt.result.artifacts
-    return record.checkpoint.digest if record.checkpoint is not None else ""
+    if record.state is State.SUCCEEDED:
+        return ""
+    if record.checkpoint is not None:
+        return record.checkpoint.digest
+    # Up to release 0.10, a task without an interval had no checkpoint in its record.
+    for attempt in () if job.spec.files.checkpoint_interval_s else reversed(record.attempts):
+        result = attempt.result
+        if result is not None and result.checkpoint is None and result.artifacts and not result.unwritten:
+            return result.artifacts
+    return job.spec.files.checkpoint_of(index)
 
 
 def needed_checkpoints(job: Job) -> tuple[str, ...]:
@@ -42,9 +50,15 @@ def needed_checkpoints(job: Job) -> tuple[str, ...]:
     if not job.spec.files.resumes:
         return ()
     unfinished = [index for index, record in job.unpacked.items() if not record.state.final]
-    digests = [_own(job, index) for index in unfinished]
+    digests = [resume_point(job, index) for index in unfinished]
     digests += (checkpoint.digest for index in unfinished for checkpoint in _recorded(job.task(index)))
     return tuple(filter(None, digests))
+
+
+def separate_checkpoint(record: TaskRecord) -> Checkpoint | None:
+    """Return a task's checkpoint, unless it is the archive of its final artifacts."""
+    is_result = record.checkpoint and record.result and record.checkpoint.digest == record.result.artifacts
+    return None if is_result else record.checkpoint
 
 
 def checkpoint_problem(job: Job, index: int) -> str:
@@ -67,43 +81,47 @@ def on_report(fx: Effects, job: Job, node: str, id_: AllocationId, report: Check
             _record(fx, job, id_.index, record.checkpoint, spare=latest)
         _remove_unrecorded(fx, job, id_.index, (*report.earlier, latest.digest))
     if is_current and job.spec.rank_of(id_.index) == 0:  # A check for each rank's report would take quadratic time.
-        _adopt(fx, job, _simultaneous_checkpoints(job, _writers(job, id_.index)))
+        _adopt(fx, job, _reported_checkpoints(job, _writers(job, id_.index)))
 
 
-def _simultaneous_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint]:
-    """Return the members' newest checkpoints if their artifacts were in these states at the same time, or else {}."""
+def _reported_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint]:
+    """Return the running members' newest checkpoints if they belong to the same save, or else {}."""
     reports = {index: job.conditions.get(index, NO_CONDITION).checkpoint or CheckpointReport() for index in members}
-    since_unix_s = max(report.since_unix_s for report in reports.values())
-    until_unix_s = min(report.until_unix_s for report in reports.values())
-    if until_unix_s - since_unix_s < quiet_s(job.spec.files.checkpoint_interval_s) / 2:
+    if len(reports) > 1 and not _is_one_save(job, list(reports.values())):
         return {}
-    latest = {index: report.latest for index, report in reports.items() if report.latest is not None}
     for index, report in reports.items():
         record = job.task(index)
         own = [checkpoint for checkpoint in _recorded(record) if checkpoint.attempt == record.attempt]
         if report.latest != max(own, key=_order, default=None):  # A delayed report describes an earlier state.
             return {}
-    return latest
+    return {index: report.latest for index, report in reports.items() if report.latest is not None}
+
+
+def _is_one_save(job: Job, reports: Sequence[CheckpointReport]) -> bool:
+    """Return whether the ranks' files were in the reported states together, and no rank was about to follow."""
+    since_unix_s = max(report.since_unix_s for report in reports)
+    quiet_unix_s = since_unix_s + quiet_s(job.spec.files.checkpoint_interval_s) / 2
+    if all(report.until_unix_s >= quiet_unix_s for report in reports):
+        return True
+    # Frequent saves leave no such pause, but all ranks that write have then written equally often.
+    numbers = {report.number for report in reports if report.latest is not None}
+    is_lasting = (report.until_unix_s >= (since_unix_s if report.latest else quiet_unix_s) for report in reports)
+    is_counted = len(numbers) == 1 and (0 not in numbers or sum(bool(report.latest) for report in reports) == 1)
+    return is_counted and all(is_lasting)
 
 
 def on_exit(fx: Effects, job: Job, index: int) -> None:
-    """Adopt the artifacts that a retried task stored at its exit, if they are complete. A gang's count only jointly."""
+    """Adopt the last complete save of an attempt that has exited. Those of a gang count only jointly."""
     if not job.spec.files.resumes:
         return
-    if not job.spec.files.checkpoint_interval_s:
-        # A rank must not lose its checkpoint when the attempt that wrote it leaves the history. Another rank's failed
-        # starts are enough for that.
-        result = _latest_result(job.task(index))
-        results = {index: result} if result is not None and job.spec.gang is not None else {}
-    else:
-        _discard_doubtful(fx, job, index, _latest_result(job.task(index)))
-        results = _complete_results(job, _writers(job, index))
-    written = {
-        member: Checkpoint(result.artifacts, job.task(member).attempt, result.ended_unix_s, is_result=True)
-        for member, result in results.items()
-        if result.artifacts and not result.unwritten
-    }
-    _adopt(fx, job, written)
+    result = _latest_result(job.task(index))
+    _discard_doubtful(fx, job, index, result)
+    if result is not None and result.checkpoint is not None and result.checkpoint.warning:
+        notify_no_checkpoint(fx, job, index, result.checkpoint.warning)
+    for member, checkpoint in _exit_checkpoints(job, _writers(job, index)).items():
+        _adopt(fx, job, {member: checkpoint})
+        if job.task(member).state.final:
+            on_final(fx, job, member)
 
 
 def _discard_doubtful(fx: Effects, job: Job, index: int, result: Result | None) -> None:
@@ -117,24 +135,35 @@ def _discard_doubtful(fx: Effects, job: Job, index: int, result: Result | None) 
             _record(fx, job, member, next(iter(trusted), None), spare=None)
 
 
-def _complete_results(job: Job, members: Sequence[int]) -> dict[int, Result]:
-    """Return the members' results if none of them was interrupted while the task or gang was saving, or else {}."""
-    results = {}
+def _exit_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint]:
+    """Return the members' last checkpoints if all have exited, and these belong to the same save, or else {}."""
+    reports, savers = {}, []
     for index in members:
-        result = _latest_result(job.task(index))
-        if result is None or not (result.artifacts or result.unwritten):
+        if (result := _latest_result(job.task(index))) is None:
             return {}
-        results[index] = result
-    if all(result.settled for result in results.values()):
-        return results
-    savers = (result for index, result in results.items() if job.task(index).checkpoint or not result.unwritten)
-    return results if all(_has_saved(result) for result in savers) else {}
+        reports[index] = result.checkpoint or _report_of_older_node(job, index, result)
+        if reports[index].latest is None and not result.unwritten:
+            return {}
+        if reports[index].latest is not None or job.task(index).checkpoint is not None:
+            savers.append(result)
+    if len(savers) > 1 and not (all(map(_has_saved, savers)) or _is_one_save(job, list(reports.values()))):
+        return {}
+    return {index: report.latest for index, report in reports.items() if report.latest is not None}
+
+
+def _report_of_older_node(job: Job, index: int, result: Result) -> CheckpointReport:
+    """Describe an exit on a node of release 0.10, which watched the artifacts only if the job had an interval."""
+    is_settled = result.settled or not job.spec.files.checkpoint_interval_s
+    is_saved = result.artifacts and not result.unwritten and (is_settled or _has_saved(result))
+    latest = Checkpoint(result.artifacts, job.task(index).attempt, result.ended_unix_s, is_result=True)
+    return CheckpointReport(latest if is_saved else None, until_unix_s=math.inf if is_settled else 0.0)
 
 
 def _latest_result(record: TaskRecord) -> Result | None:
-    """Return the result of the latest attempt of a task that waits for a retry. A newer attempt fences it."""
-    is_latest = record.previous and record.previous[-1].attempt == record.attempt
-    return record.previous[-1].result if is_latest and not record.state.final else None
+    """Return the result of a task's latest attempt. A newer attempt fences it."""
+    if record.result is not None and record.state.final:
+        return record.result
+    return record.previous[-1].result if record.previous and record.previous[-1].attempt == record.attempt else None
 
 
 def _has_saved(result: Result) -> bool:
@@ -148,8 +177,7 @@ def on_final(fx: Effects, job: Job, index: int) -> None:
     _discard_doubtful(fx, job, index, job.task(index).result)
     record = job.task(index)
     if _recorded(record):
-        is_needed = record.state is not State.SUCCEEDED and job.spec.files.checkpoint_interval_s > 0
-        _record(fx, job, index, record.checkpoint if is_needed else None, spare=None)
+        _record(fx, job, index, None if record.state is State.SUCCEEDED else record.checkpoint, spare=None)
 
 
 def _adopt(fx: Effects, job: Job, checkpoints: Mapping[int, Checkpoint]) -> None:

@@ -85,6 +85,11 @@ def notify_lost(fx: Effects, job: Job, index: int, reason: str, node: str = "") 
     _notify_task(fx, job, index, NoticeKind.TASK_LOST, format_notice_text("lost", reason), node)
 
 
+def notify_no_checkpoint(fx: Effects, job: Job, index: int, warning: str) -> None:
+    text = format_notice_text("no checkpoint", warning)
+    fx.notify(_task_notice(job, index, job.task(index), NoticeKind.TASK_NO_CHECKPOINT, text))
+
+
 def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Condition, *, unix_s: float) -> None:
     """Publish the events for a change in a task's health, or for a freeze or thaw. `unix_s` is its time, or 0."""
 
@@ -99,6 +104,8 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
             notify(NoticeKind.TASK_UNHEALTHY, format_notice_text("unhealthy", new.why))
         elif new.health is HealthState.HEALTHY:
             notify(NoticeKind.TASK_HEALTHY, "healthy")
+    if new.checkpoint and new.checkpoint.warning not in ("", old.checkpoint and old.checkpoint.warning):
+        notify_no_checkpoint(fx, job, index, new.checkpoint.warning)
     if new.frozen and not old.frozen:
         if new.frozen_for is None:
             cause = ""

@@ -1,4 +1,4 @@
-"""The checkpoints of `--checkpoint-every`, as nodes report them and as home nodes record them."""
+"""The checkpoints of `--checkpoint-every` and `--resume`, as nodes report them and as home nodes record them."""
 
 import msgspec
 
@@ -7,7 +7,7 @@ QUIET_S = 5.0
 
 def quiet_s(interval_s: float) -> float:
     """Return how long artifacts must stay closed and unchanged before they count as a complete checkpoint."""
-    return min(QUIET_S, interval_s / 2)
+    return min(QUIET_S, interval_s / 2) or QUIET_S
 
 
 class Checkpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
@@ -21,7 +21,7 @@ class Checkpoint(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 class CheckpointReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
-    """The state of a running attempt's checkpoints. It is a part of the attempt's condition."""
+    """The state of a running attempt's checkpoints. It is a part of its condition, and then of its result."""
 
     latest: Checkpoint | None = None
     """The attempt's newest checkpoint that has all its copies."""
@@ -32,3 +32,9 @@ class CheckpointReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The digests of the preceding checkpoints, whose reports the home node may have missed."""
     problem: str = ""
     """The reason why a checkpoint is due but has not been stored."""
+    number: int = 0
+    """How often the attempt had written the files of `latest`, or 0 if that is unknown."""
+    checked_unix_s: float = 0.0
+    """A time that rank 0 advances, because only its reports make the home node compare the ranks."""
+    warning: str = ""
+    """The latest explanation for a missed checkpoint. Each new one becomes an event."""

@@ -33,6 +33,7 @@ class NoticeKind(enum.StrEnum):
     TASK_EASED = "task.eased"  # No longer throttled.
     TASK_PROCESS_LIMIT = "task.process-limit"  # It could not start a process or thread.
     TASK_OOM = "task.out-of-memory"  # The kernel killed one of its processes.
+    TASK_NO_CHECKPOINT = "task.no-checkpoint"  # Its artifacts were no complete save.
     TASK_RESTARTED = "task.restarted"  # Exited, and will be retried.
     TASK_MOVED = "task.moved"  # Evicted, and will be retried.
     TASK_LOST = "task.lost"  # Its node failed, and it will be retried.

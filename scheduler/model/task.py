@@ -5,7 +5,7 @@ from collections.abc import Sequence
 import msgspec
 
 from scheduler.model.attempt_terms import AttemptTerms
-from scheduler.model.checkpoint import Checkpoint
+from scheduler.model.checkpoint import Checkpoint, CheckpointReport
 from scheduler.model.condition import FreezeTotals
 from scheduler.model.job import JobSpec, OnLost, State
 from scheduler.model.resources import Resources
@@ -138,13 +138,15 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     unwritten: bool = False
     """Whether the attempt of a job that resumes has only the artifacts that it received, if any."""
     settled: bool = False
-    """Whether the node saw that the artifacts were a complete checkpoint, and they did not change afterwards."""
+    """Whether the artifacts are a checkpoint whatever the other ranks did. Release 0.10 needs this field."""
     has_open_file: bool = False
-    """Whether the node last saw an artifact open for writing, and it did not change afterwards."""
+    """Whether the artifacts are no complete save, whatever the exit code."""
     doubtful_since_unix_s: float = 0.0
     """The time of a save during which the attempt's program may have been killed, or 0."""
     reported: str = ""
     """The flat JSON object that a batch task reported, as text, or else a sentence about why it is invalid, or ""."""
+    checkpoint: CheckpointReport | None = None
+    """The last complete save of an attempt that can be resumed. It is None in results from release 0.10 or older."""
 
     @property
     def success(self) -> bool:

@@ -154,7 +154,7 @@ def _check_batch_options(spec: JobSpec) -> None:
     _require(not spec.retries or is_batch, "retries", spec.retries, expected)
     is_plain_array = is_batch and spec.array is not None and spec.gang is None
     for field, value in (
-        ("files.subsets", spec.files.subsets),
+        ("files.subsets", not all(subset.is_checkpoint and spec.files.resumes for subset in spec.files.subsets)),
         ("files.resume_reruns", spec.files.resume_reruns),
         ("queueing.after.for_tasks", any(dependency.for_tasks for dependency in spec.queueing.after)),
     ):

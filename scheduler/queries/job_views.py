@@ -7,7 +7,7 @@ from itertools import chain, islice
 import msgspec
 
 from scheduler.home.budget_limits import previous_limit_s
-from scheduler.home.checkpoints import checkpoint_problem
+from scheduler.home.checkpoints import checkpoint_problem, separate_checkpoint
 from scheduler.home.explain import describe_condition, describe_freezes, last_failure, self_imposed_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
@@ -368,7 +368,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         resize=job.resizes.get(index),
         evictions=tuple(evictions(record)),
         raised_memory_bytes=record.memory_bytes,
-        checkpoint=record.checkpoint if job.spec.files.checkpoint_interval_s else None,
+        checkpoint=separate_checkpoint(record),
         checkpoint_problem=checkpoint_problem(job, index),
         previous_limits_s=previous_limits_s,
         layout=record.layout if record.node else (),

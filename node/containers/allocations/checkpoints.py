@@ -1,13 +1,14 @@
-"""Store the artifacts of a running task as checkpoints, whenever they are due, changed and complete.
+"""Store the complete saves of a task as checkpoints: the newest one in each interval, and the last one at its exit.
 
-Artifacts are complete if none is open for writing, none has changed for `quiet_s`, and the save has no temporary file
-left. Logs only grow, so they are stored as they are. `scheduler/home/checkpoints.py` decides which checkpoints count.
+`scheduler/executor/saves.py` decides which states are complete, and `scheduler/home/checkpoints.py` which count.
 """
 
 import math
+import shlex
 import stat
 import time
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection
+from contextlib import suppress
 from functools import partial
 
 import trio
@@ -16,26 +17,36 @@ from msgspec.structs import replace
 from fofoca.archives import ArchiveError, pack_labelled
 from node.base import logs
 from node.base.errors import NodeError
-from node.containers.allocations.live_artifacts import Version, entries, is_log, scan, temporary_files
+from node.base.plain_text import printable
+from node.containers.allocations.artifact_watch import ArtifactWatch, is_selected
+from node.containers.allocations.live_artifacts import Snapshot, Version, scan
 from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.work_directories import in_thread, watched_patterns
+from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import Exit
 from node.host.mounts.mount_calls import MountError
+from scheduler.executor.saves import Received, Save, Saves
+from scheduler.home.checkpoints import SAVED_EXIT_CODES
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import shorten_text
 from scheduler.model.gang_members import runs_script
 from scheduler.model.task import Allocation, Result
 
+POLL_S_MIN = 0.01
+POLL_S_MAX = 0.25
 POLLS_PER_QUIET = 4
-IDLE_PER_SCAN = 20
+IDLE_PER_SCAN = 10
 """The minimum ratio of the pause between scans to their duration, which limits the load of large directories."""
 EARLIER_MAX = 4
 CLEANUP_S = 120.0
 """The time for which a wrapper script may continue after its program was killed."""
+SMALL_BYTES = 16 << 20
+"""The size up to which a save is stored again only because its logs have grown."""
+WARNING_PAUSE_S = 3600.0
 NOT_DUE = "the first interval of the attempt is not over"
 UNWRITTEN = "the attempt has not written any artifact yet, apart from logs"
-_ERRORS = (NodeError, ArchiveError, MountError, OSError)
+_ERRORS = (NodeError, ArchiveError, MountError, ContainerError, OSError)
 
 log = logs.get("files")
 
@@ -47,174 +58,319 @@ class Checkpointer:
         self._runtime = services.runtime
         self._work = services.work
         self._allocation = allocation
+        self._name = str(allocation.id)
         self._conditions = conditions
         self._interval_s = allocation.spec.files.checkpoint_interval_s
-        self._quiet_s = quiet_s(self._interval_s)
-        self._patterns = watched_patterns(allocation)
+        self._patterns = watched_patterns(allocation) if runs_script(allocation) else ()
+        self._is_first_rank = allocation.spec.rank_of(allocation.id.index) == 0
         self._filled_ns, self._received = self._work.received(allocation)
+        self._saves = Saves(quiet_s(self._interval_s), time.time(), partial(is_selected, patterns=self._patterns))
+        self._watch: ArtifactWatch | None = None
+        self._candidates: dict[bool, tuple[int, Snapshot]] = {}
+        """The latest states that may be complete. One with a possibly temporary file does not displace the other."""
+        self._newest: tuple[Save, Snapshot] | None = None
+        self._stored: tuple[int, dict[str, Version]] | None = None
         self._report = CheckpointReport()
-        self._seen: dict[str, Version] = {}
-        self._stored: dict[str, Version] | None = None
-        self._since_unix_s = self._until_unix_s = self._tried_unix_s = time.time()
-        """The period in which the artifacts other than logs have equalled `_seen`, and the last try to store them."""
-        self._scan_s = 0.0
-        self._last_change = ""
-        self._limit_unix_s = math.inf
-        self.is_stopping = False
-        """Whether the node has begun to stop the attempt. Its save may then be killed during a pause."""
-        self._temporaries = self._older_temporaries = set[tuple[str, int]]()
-        """The temporary files at the latest scan, and before the latest change of an artifact."""
+        self._started_unix_s = self._tried_unix_s = self._fresh_unix_s = time.time()
+        """The last try to store a save, and the last time at which no checkpoint was missing."""
+        self._stop_unix_s = math.inf
+        self._scanned_unix_s = self._scan_s = self._warned_unix_s = 0.0
+        self._obstacle = self._saves.obstacle()
+        """A copy for the event loop, because a worker thread changes `_saves`."""
 
-    async def run_until_exit(self, started_unix_s: float, nursery: trio.Nursery) -> Exit:
-        """Store checkpoints in the background, and return the container's exit."""
-        self._tried_unix_s = started_unix_s
-        self._limit_unix_s = started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
-        scope = trio.CancelScope()
-        if runs_script(self._allocation):
-            nursery.start_soon(self._run, scope)
-        try:
-            return await self._runtime.wait(str(self._allocation.id))
-        finally:
-            scope.cancel()
+    async def watch(self, *, is_new: bool = False) -> None:
+        """Begin to follow the task's file operations. `is_new` is whether its command has not started yet."""
+        if self._watch is None and self._patterns:
+            await trio.to_thread.run_sync(self._begin_watch, is_new)
 
-    async def _run(self, scope: trio.CancelScope) -> None:
-        name = str(self._allocation.id)
+    def _begin_watch(self, is_new: bool) -> None:
         directory, _ = self._work.paths(self._allocation)
-        with scope:
-            self._update(problem=NOT_DUE)
-            while True:
-                try:
-                    temporaries = await trio.to_thread.run_sync(temporary_files, directory, self._patterns)
-                    self._observe(await self._scan(), temporaries, is_frozen=self._runtime.freezer.is_frozen(name))
-                    await self._store_if_due()
-                except _ERRORS as error:
-                    self._update(problem=shorten_text(str(error)))
-                except Exception as bug:
-                    log.exception("checkpoints stopped after an internal error", allocation=name, why=str(bug))
-                    self._update(problem="an internal error occurred in the node's agent (see its log)")
-                    return
-                await trio.sleep(max(self._quiet_s / POLLS_PER_QUIET, self._scan_s * IDLE_PER_SCAN))
-
-    async def describe_exit(self, result: Result) -> Result:
-        """Return a result with the facts from which the home node decides whether its artifacts are a checkpoint."""
-        is_periodic = self._interval_s > 0
-        if not self._patterns:
-            return result
+        self._watch = ArtifactWatch(directory, self._patterns, self._allocation.spec.files.checkpoint_logs, self._saves)
         try:
-            versions = await self._scan(find_open=False)
-        except _ERRORS as error:
-            log.warning("cannot read a task's artifacts", allocation=str(self._allocation.id), why=str(error))
-            return result
-        unwritten = not self._is_written(_without_logs(versions) if is_periodic else versions)
-        is_unchanged = _without_logs(versions) == _without_logs(self._seen)
-        settled = unwritten or (is_unchanged and self._is_complete)
-        # The writer may be a child process that was killed when the command exited.
-        opened = (name for name, version in _without_logs(self._seen).items() if version.is_open)
-        has_open_file = any(versions.get(name) == self._seen[name]._replace(is_open=False) for name in opened)
-        result = replace(result, unwritten=unwritten, settled=settled, has_open_file=has_open_file)
-        # A kill closes the files, so a truncated save looks complete while the wrapper script continues.
-        reports_kill = not result.signal and ((result.exit_code or 0) > 128 or result.oom_killed)
-        is_recent = time.time() - self._since_unix_s < CLEANUP_S
-        if is_periodic and reports_kill and is_recent and not (unwritten or self.is_stopping or result.timed_out):
-            return replace(result, settled=False, doubtful_since_unix_s=self._since_unix_s if is_unchanged else 0.0)
-        return result
+            files = ((name, version) for name, version in self._scan().items() if not stat.S_ISDIR(version.kind))
+            self._saves.received = {name: Received(each.size_bytes, each.modified_ns / 1e9) for name, each in files}
+        except _ERRORS:  # The next scan reports it.
+            is_new = False
+        if not is_new:
+            self._saves.lose_order()
 
-    def _is_written(self, versions: Mapping[str, Version]) -> bool:
+    def on_stop(self) -> None:
+        """Record that the node begins to stop the attempt. Its save may then be killed during a pause."""
+        self._stop_unix_s = min(self._stop_unix_s, time.time())
+
+    def close(self) -> None:
+        if self._watch is not None:
+            self._watch.close()
+        self._candidates, self._newest = {}, None
+
+    async def run_until_exit(self, started_unix_s: float) -> Exit:
+        """Follow and store the task's saves, and return the container's exit."""
+        self._started_unix_s = self._tried_unix_s = started_unix_s
+        await self.watch()
+        async with trio.open_nursery() as nursery:
+            if self._patterns:
+                nursery.start_soon(self._repeat, self._observe)
+            if self._patterns and self._interval_s:
+                self._update(problem=NOT_DUE)
+                nursery.start_soon(self._repeat, self._store_if_due)
+            exit_ = await self._runtime.wait(self._name)
+            nursery.cancel_scope.cancel()
+        return exit_
+
+    async def _repeat(self, step: Callable[[], Awaitable[float]]) -> None:
+        """Call a function again and again, with the pauses that it returns."""
+        while True:
+            pause_s = self._saves.quiet_s / POLLS_PER_QUIET
+            try:
+                pause_s = await step()
+            except _ERRORS as error:
+                self._update(problem=shorten_text(str(error)))
+            except Exception as bug:
+                log.exception("checkpoints stopped after an internal error", allocation=self._name, why=str(bug))
+                self._update(problem="an internal error occurred in the node's agent (see its log)")
+                self._saves.lose_order()
+                return
+            await trio.sleep(pause_s)
+
+    # --- Following the saves
+
+    async def _observe(self) -> float:
+        limit_unix_s = self._started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
+        # The limit can have moved, in which case the task outlives this period.
+        is_at_limit = 0 <= time.time() - limit_unix_s <= self._allocation.spec.stop_grace_s + self._saves.quiet_s
+        is_paused = is_at_limit or self._stop_unix_s < math.inf or self._runtime.freezer.is_frozen(self._name)
+        pids = self._runtime.access.command_processes(self._name)
+        busy_s = await trio.to_thread.run_sync(self._follow, pids, is_paused)
+        idle_s = min((time.time() - self._saves.changed_s) / 8, POLL_S_MAX, self._saves.quiet_s / POLLS_PER_QUIET)
+        return max(POLL_S_MIN, idle_s, busy_s * IDLE_PER_SCAN)
+
+    def _follow(self, pids: Collection[int], is_paused: bool) -> float:
+        """Take in the task's operations, and keep its complete saves readable. Return the CPU time without scans."""
+        began_s = time.thread_time()
+        self._poll(pids, is_paused)
+        busy_s = time.thread_time() - began_s
+        is_known = self._saves.state in self._saves.wanted or self._saves.omitted() is None
+        pause_s = max(self._scan_s * IDLE_PER_SCAN, is_known * self._saves.quiet_s / POLLS_PER_QUIET)
+        if time.time() - self._scanned_unix_s >= pause_s:
+            self._add_candidate(pids, is_paused)
+            self._keep_newest(is_scanned=True)
+            self._obstacle = self._saves.obstacle()
+        return busy_s
+
+    def _poll(self, pids: Collection[int], is_paused: bool) -> None:
+        assert self._watch is not None
+        self._saves.advance(time.time(), is_paused=is_paused)
+        self._watch.poll(pids)
+        self._keep_newest(is_scanned=False)
+
+    def _keep_newest(self, *, is_scanned: bool) -> None:
+        save = self._saves.complete(is_scanned=is_scanned)
+        for state, snapshot in self._candidates.values():
+            if save is not None and save.state == state:
+                self._newest = save, snapshot
+
+    def _add_candidate(self, pids: Collection[int], is_paused: bool) -> None:
+        saves = self._saves
+        state, open_before, began_s = saves.state, saves.open_names, time.thread_time()
+        try:
+            versions = self._scan()
+            snapshot = self._snapshot(versions, saves.omitted() or ())
+            former = next((each for known, each in self._candidates.values() if known == state), None)
+            if former is None:
+                with suppress(ArchiveError, OSError):  # The following operations explain the change.
+                    snapshot.pin(self._filled_ns)
+        finally:
+            self._scanned_unix_s, self._scan_s = time.time(), time.thread_time() - began_s
+        self._poll(pids, is_paused)
+        if saves.state != state:
+            return
+        # The kernel reports no operation for a file that is only opened or mapped, or that is reached through a link.
+        for name, version in versions.items():
+            if version.is_open and name not in snapshot.logs and name not in saves.open_names:
+                saves.write(name, version.size_bytes, 0)
+            elif not version.is_open and name in open_before:
+                saves.close(name)
+        if saves.state != state or (omitted := saves.omitted()) is None:
+            return
+        snapshot.versions = {name: version for name, version in snapshot.versions.items() if name not in omitted}
+        if former is None:
+            self._candidates[saves.may_be_temporary] = state, snapshot
+            saves.wanted = [known for known, _ in self._candidates.values()]
+            return
+        former.logs = {*former.logs, *snapshot.logs}
+        if former.saved != snapshot.saved:
+            saves.lose_order()
+        else:
+            former.versions = snapshot.versions
+
+    def _scan(self) -> dict[str, Version]:
+        directory, seen_as = self._work.paths(self._allocation)
+        return scan(directory, self._patterns, seen_as)
+
+    def _snapshot(self, versions: dict[str, Version], omitted: Collection[str] = ()) -> Snapshot:
+        declared = self._allocation.spec.files.checkpoint_logs
+        names = {name for name in versions if name in self._saves.logs or (declared and is_selected(name, declared))}
+        included = {name: version for name, version in versions.items() if name not in omitted}
+        return Snapshot(*self._work.paths(self._allocation), included, names)
+
+    def _is_written(self, versions: dict[str, Version]) -> bool:
         """Return whether the attempt has written any of these files, as opposed to receiving all of them."""
         # A renamed file keeps its time. The names below a followed link were not recorded.
         files = (name for name, version in versions.items() if stat.S_ISREG(version.kind) and version.source == name)
         is_modified = any(version.modified_ns > self._filled_ns for version in versions.values())
         return is_modified or not self._received.issuperset(files)
 
-    @property
-    def _is_complete(self) -> bool:
-        return self._until_unix_s - self._since_unix_s >= self._quiet_s
+    # --- Storing them
 
-    async def _scan(self, *, find_open: bool = True) -> dict[str, Version]:
-        directory, seen_as = self._work.paths(self._allocation)
-        scanning = partial(scan, directory, self._patterns, seen_as, find_open=find_open)
-        began_s = trio.current_time()
-        try:
-            return await trio.to_thread.run_sync(scanning)
-        finally:
-            self._scan_s = trio.current_time() - began_s
-
-    def _observe(self, versions: dict[str, Version], temporaries: set[tuple[str, int]], *, is_frozen: bool) -> None:
-        now_unix_s = time.time()
-        files, former = _without_logs(versions), _without_logs(self._seen)
-        changed = sorted(name for name in {*files, *former} if files.get(name) != former.get(name))
-        causes = [f"{name} is open for writing" for name, version in files.items() if version.is_open]
-        causes += (f"{name} has changed in the last {self._quiet_s:g} s" for name in changed)
-        if changed:
-            self._older_temporaries = self._temporaries
-        self._temporaries = temporaries
-        if changed or not self._is_complete:  # The program may write its next file under another name.
-            unfinished = sorted(name for name, _ in temporaries - self._older_temporaries if name not in versions)
-            causes += (f"the save has the temporary file {name}" for name in unfinished)
-        if is_frozen and not self._is_complete:  # The task may be in the middle of a save.
-            causes.append("the task is frozen")
-        # The limit can have moved, in which case the task outlives this period.
-        is_at_limit = 0 <= now_unix_s - self._limit_unix_s <= self._allocation.spec.stop_grace_s + self._quiet_s
-        if (self.is_stopping or is_at_limit) and not self._is_complete:
-            causes.append("the task is being stopped")
-        if causes:
-            self._last_change = causes[0]
-            self._since_unix_s = now_unix_s
-        self._seen = versions
-        self._until_unix_s = now_unix_s
-
-    async def _store_if_due(self) -> None:
-        now_unix_s = time.time()
+    async def _store_if_due(self) -> float:
+        now_unix_s, quiet = time.time(), self._saves.quiet_s
         # Intervals begin at the same time on all hosts, so that the ranks of a gang store the same save.
-        is_due = now_unix_s // self._interval_s != self._tried_unix_s // self._interval_s
-        files = _without_logs(self._seen)
-        if not self._is_complete:
-            if now_unix_s - self._tried_unix_s > self._interval_s + self._quiet_s and self._last_change:
-                self._update(problem=shorten_text(self._last_change))
-        elif files == self._stored or (self._stored is None and not self._is_written(files)):
-            is_behind = self._until_unix_s - self._report.until_unix_s >= self._quiet_s / 2
-            if self._allocation.spec.gang is not None and is_behind:
-                self._update(since_unix_s=self._since_unix_s, until_unix_s=self._until_unix_s)
-            follows_rank_0 = self._allocation.spec.rank_of(self._allocation.id.index) > 0
-            self._update(problem=UNWRITTEN if self._stored is None and not follows_rank_0 else "")
-        elif is_due:
-            await self._store(files)
-        elif self._report.problem == UNWRITTEN:
-            self._update(problem=NOT_DUE)
+        due_unix_s = (self._tried_unix_s // self._interval_s + 1) * self._interval_s
+        save, snapshot = self._newest or (None, None)
+        if save is not None and snapshot is not None:
+            if now_unix_s - save.until_s < quiet:
+                self._fresh_unix_s = max(self._fresh_unix_s, save.until_s)
+            if not self._is_worth_storing(save, snapshot):
+                self._extend_report(save)
+            elif save.until_s >= due_unix_s or now_unix_s >= due_unix_s + quiet:
+                await self._store(save, snapshot)
+            elif self._report.problem == UNWRITTEN:
+                self._update(problem=NOT_DUE)
+        if self._allocation.spec.gang and self._is_first_rank and now_unix_s - self._report.checked_unix_s >= quiet / 2:
+            self._update(checked_unix_s=now_unix_s)
+        is_paused = self._stop_unix_s < math.inf or self._runtime.freezer.is_frozen(self._name)
+        if now_unix_s - self._fresh_unix_s > self._interval_s + 2 * quiet and not is_paused:
+            await self._warn()
+        return min(quiet / POLLS_PER_QUIET, max(POLL_S_MIN * 5, due_unix_s - now_unix_s) if self._is_busy else math.inf)
 
-    async def _store(self, files: dict[str, Version]) -> None:
-        now_unix_s = time.time()
+    @property
+    def _is_busy(self) -> bool:
+        return time.time() - self._saves.changed_s < self._saves.quiet_s
+
+    def _is_worth_storing(self, save: Save, snapshot: Snapshot) -> bool:
+        state, versions = self._stored or (None, None)
+        saved = snapshot.saved
+        if save.state != state and (state is not None or self._is_written(saved)):
+            return True
+        # A program can also record its progress only by appending to a file.
+        is_cheap = self._allocation.spec.gang is None and sum(each.size_bytes for each in saved.values()) <= SMALL_BYTES
+        return is_cheap and snapshot.versions != versions and self._is_written(snapshot.versions)
+
+    def _extend_report(self, save: Save) -> None:
+        if self._allocation.spec.gang and save.until_s - self._report.until_unix_s >= self._saves.quiet_s / 2:
+            self._update(since_unix_s=save.since_s, until_unix_s=save.until_s)
+        if time.time() - save.until_s < self._saves.quiet_s:
+            self._update(problem=UNWRITTEN if self._stored is None and self._is_first_rank else "")
+
+    async def _store(self, save: Save, snapshot: Snapshot) -> None:
+        now_unix_s, versions = time.time(), snapshot.versions
         try:
-            digest = await self._work.files.add_replicated(self._allocation.owner, self._chunks(self._seen))
-        except NodeError:  # A lack of space lasts. In contrast, files that have changed are stored after their save.
+            digest = await self._work.files.add_replicated(self._allocation.owner, self._chunks(snapshot))
+        except ArchiveError:  # Its files are gone, so the next complete save takes its place.
+            self._newest = None if self._newest and self._newest[1] is snapshot else self._newest
+            self._fresh_unix_s = min(self._fresh_unix_s, self._tried_unix_s)
+            raise
+        except NodeError:  # In contrast, a lack of space lasts.
             self._tried_unix_s = now_unix_s
             raise
-        self._tried_unix_s = now_unix_s
-        self._stored = files
-        former = self._report.latest
-        self._update(
-            latest=Checkpoint(digest, self._allocation.id.attempt, time.time()),
-            since_unix_s=self._since_unix_s,
-            until_unix_s=self._until_unix_s,
-            earlier=(*self._report.earlier, former.digest)[-EARLIER_MAX:] if former is not None else (),
-            problem="",
-        )
+        self._tried_unix_s, self._stored = now_unix_s, (save.state, versions)
+        self._update(**self._described(save, Checkpoint(digest, self._allocation.id.attempt, time.time())), problem="")
 
-    async def _chunks(self, versions: dict[str, Version]) -> AsyncIterator[bytes]:
-        """Yield an archive of the artifacts. Raises ArchiveError if one of them changes before all have been read."""
-        directory, seen_as = self._work.paths(self._allocation)
+    def _described(self, save: Save, latest: Checkpoint | None) -> dict[str, object]:
+        former = self._report.latest
+        earlier = (*self._report.earlier, *([former.digest] if former and former != latest else ()))[-EARLIER_MAX:]
+        times = {"since_unix_s": save.since_s, "until_unix_s": save.until_s}
+        return {"latest": latest, "number": save.number, "earlier": earlier, **times}
+
+    def _chunks(self, snapshot: Snapshot) -> AsyncIterator[bytes]:
         # The label makes the digest unique, so that deleting a checkpoint cannot delete other data of the owner.
-        label = f"checkpoint of {self._allocation.id} at {time.time()}"
-        async for chunk in in_thread(pack_labelled(entries(directory, versions, seen_as), label)):
-            yield chunk
-        self._observe(await self._scan(), self._temporaries, is_frozen=False)
-        if not self._is_complete:
-            raise ArchiveError("the artifacts changed while they were being stored")
+        return in_thread(pack_labelled(snapshot.entries(), f"checkpoint of {self._name} at {time.time()}"))
+
+    async def _warn(self) -> None:
+        """Name the file that has prevented a checkpoint for an interval."""
+        name, reason = self._obstacle
+        self._update(problem=shorten_text(f"{name} {reason}"))
+        if time.time() - self._warned_unix_s > WARNING_PAUSE_S:
+            self._warned_unix_s = time.time()
+            self._update(warning=_advice(name, reason))
+            await self._runtime.write_notice(self._name, f"fofoca: no checkpoint: {self._report.warning}")
 
     def _update(self, **changes: object) -> None:
         self._report = replace(self._report, **changes)
         self._conditions.set(self._allocation.id, checkpoint=self._report)
 
+    # --- The exit
 
-def _without_logs(versions: Mapping[str, Version]) -> dict[str, Version]:
-    return {name: version for name, version in versions.items() if not is_log(name)}
+    async def collect(self, result: Result) -> Result:
+        """Store the artifacts of the attempt after its exit, and return its result with its last complete save."""
+        await self.watch()
+        final: Save | None = Save(0, self._started_unix_s, time.time(), 0)
+        is_written = True
+        try:
+            if self._patterns:
+                final, is_written, result = await trio.to_thread.run_sync(self._judge_exit, result)
+        except _ERRORS as error:
+            log.warning("cannot read a task's artifacts", allocation=self._name, why=str(error))
+            final = None
+        result = await self._work.collect(self._allocation, result)
+        if result.success and self._allocation.spec.gang is None:
+            return result
+        report = replace(self._report, warning="", problem="")
+        if final is not None and (result.artifacts or not is_written):
+            latest = Checkpoint(result.artifacts, self._allocation.id.attempt, time.time(), is_result=True)
+            report = replace(report, **self._described(final, latest if is_written else None))
+            is_settled = self._allocation.spec.gang is None or final.until_s - final.since_s >= self._saves.quiet_s
+            return replace(result, checkpoint=report, unwritten=not is_written, settled=is_settled)
+        report = await self._with_earlier_save(report, result)
+        if final is None and report.latest is None:
+            report = replace(report, warning=_advice(self._obstacle[0], "may have been incomplete at the exit"))
+        return replace(result, checkpoint=report, has_open_file=True)
+
+    def _judge_exit(self, result: Result) -> tuple[Save | None, bool, Result]:
+        """Return the final state if it is complete, whether the attempt has written it, and the updated result."""
+        saves = self._saves
+        self._poll((), is_paused=True)
+        snapshot = self._snapshot(self._scan())
+        for name in saves.open_names:
+            saves.close(name)
+        self._obstacle = saves.obstacle()
+        is_written = self._is_written(snapshot.versions if self._is_first_rank else snapshot.saved)
+        is_killed = bool(result.signal or result.oom_killed or (result.exit_code or 0) > 128)
+        is_unchanged = not is_written and self._received.issubset(snapshot.versions)
+        if is_unchanged or (result.exit_code in SAVED_EXIT_CODES and not is_killed and not saves.is_abandoned()):
+            return saves.current(), is_written or (self._is_first_rank and not is_unchanged), result
+        ended_unix_s = result.ended_unix_s or saves.now_s
+        doubtful_s = min(self._stop_unix_s, ended_unix_s - (1 if is_killed else saves.quiet_s))
+        if result.timed_out:
+            limit_unix_s = self._started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
+            doubtful_s = min(doubtful_s, max(limit_unix_s, ended_unix_s - self._allocation.spec.stop_grace_s - 1))
+        # A kill closes the files, so a truncated save looks complete while the wrapper script continues.
+        is_reported = is_killed and not (result.signal or result.timed_out) and self._stop_unix_s == math.inf
+        if is_reported:
+            doubtful_s = ended_unix_s - CLEANUP_S
+        final = saves.complete_at_exit(doubtful_s, has_chosen=not is_killed, declared=self._patterns)
+        if final is None and is_reported and saves.changed_s > doubtful_s:
+            result = replace(result, doubtful_since_unix_s=saves.changed_s)
+        return final, is_written or self._is_first_rank, result
+
+    async def _with_earlier_save(self, report: CheckpointReport, result: Result) -> CheckpointReport:
+        """Store the save before an interrupted one, unless it is stored already or its files are gone."""
+        if self._newest is None or 0 < result.doubtful_since_unix_s <= self._newest[0].since_s:
+            return replace(report, latest=None)
+        save, snapshot = self._newest
+        latest = report.latest
+        if self._is_worth_storing(save, snapshot):
+            try:
+                digest, _ = await self._work.files.add(self._allocation.owner, self._chunks(snapshot))
+            except _ERRORS:
+                return report
+            latest = Checkpoint(digest, self._allocation.id.attempt, save.until_s)
+        return replace(report, **self._described(save, latest))
+
+
+def _advice(name: str, reason: str) -> str:
+    name = printable(name)[-100:]
+    return (
+        f"{name} {reason}. If it is a log, add --checkpoint-log {shlex.quote(name)}. "
+        "Otherwise write each save under temporary names and rename them, or pause between saves."
+    )

@@ -5,12 +5,14 @@ and all content therefore comes from a descriptor that was opened without follow
 """
 
 import fcntl
+import hashlib
+import heapq
 import os
-import re
 import signal
 import stat
-from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+import weakref
+from collections.abc import Collection, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -20,8 +22,10 @@ from node.host.durable_file import closing_fd
 from node.host.mounts.mount_calls import open_beneath
 from scheduler.model.spec.files import INTERNAL_PATH
 
-LOG_NAME = re.compile(r".*\.log|(.*[._-])?logs?([._-].*)?\.txt|.*tfevents.*")
-TEMPORARY_NAME = re.compile(r"(.*[._-])?te?mp([._-].*)?|tmp\w{8}|.*\.(part|partial|new)")
+PINS_MAX = 64
+COPY_BYTES_MAX = 64 << 10
+SAMPLE_BYTES = 4096
+_READ = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
 
 
 class Version(NamedTuple):
@@ -35,10 +39,6 @@ class Version(NamedTuple):
     changed_ns: int = 0
     is_open: bool = False
     """Whether a process has the file open for writing."""
-
-
-def is_log(name: str) -> bool:
-    return LOG_NAME.fullmatch(name.rpartition("/")[2]) is not None
 
 
 def declared_paths(directory: Path, patterns: Sequence[str]) -> list[str]:
@@ -56,16 +56,6 @@ def file_names(directory: Path, patterns: Sequence[str]) -> Iterator[str]:
             yield from (str(Path(parent, file).relative_to(directory)) for file in files)
 
 
-def temporary_files(directory: Path, patterns: Sequence[str]) -> set[tuple[str, int]]:
-    """Return the name and inode of each file beside the artifacts that a program may rename to one of them."""
-    files = set()
-    for name in declared_paths(directory, list({str(Path(pattern).parent / "*") for pattern in patterns})):
-        if TEMPORARY_NAME.fullmatch(name.rpartition("/")[2]):
-            with suppress(FileNotFoundError), _pinned(directory, name) as path:
-                files.add((name, path.lstat().st_ino))
-    return files
-
-
 def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: bool = True) -> dict[str, Version]:
     """Return the artifacts by name, with each directory before its content. Raises ArchiveError or OSError."""
     names = reversed(declared_paths(directory, patterns))
@@ -78,7 +68,7 @@ def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: b
             continue
         if len(versions) >= ENTRIES_MAX:
             raise ArchiveError(f"the artifacts have more than {ENTRIES_MAX:,} files")
-        with suppress(FileNotFoundError), _pinned(directory, source) as path:
+        with suppress(FileNotFoundError), pinned(directory, source) as path:
             status = path.lstat()
             if stat.S_ISDIR(status.st_mode):
                 with closing_fd(os.open(path, os.O_DIRECTORY | os.O_NOFOLLOW)) as descriptor:
@@ -86,19 +76,86 @@ def scan(directory: Path, patterns: Sequence[str], seen_as: str, *, find_open: b
                 pending += [(f"{name}/{child}".removeprefix("/"), f"{source}/{child}") for child in children]
             elif not (stat.S_ISREG(status.st_mode) or stat.S_ISLNK(status.st_mode)):
                 continue
-            is_open = find_open and stat.S_ISREG(status.st_mode) and _is_open_for_writing(path)
+            is_open = find_open and stat.S_ISREG(status.st_mode) and is_open_for_writing(path)
             versions[name] = _version(source, status)._replace(is_open=is_open)
     return versions
 
 
-def entries(directory: Path, versions: Mapping[str, Version], seen_as: str) -> Iterator[tuple[str, Entry]]:
-    """Yield the entries to pack. Each is valid until the next one. Raises ArchiveError if a file has changed."""
-    for name, version in versions.items():
-        with _pinned(directory, version.source) as path:
-            status = path.lstat()
-            if _version(version.source, status) != version and not is_log(name):
-                raise ArchiveError(f"{name} changed while it was being stored")
-            yield name, Entry(path, status, link_target(path, name, seen_as) if stat.S_ISLNK(status.st_mode) else "")
+class Snapshot:
+    """One state of the artifacts, which stays readable after the task has renamed or deleted its newest files."""
+
+    def __init__(self, directory: Path, seen_as: str, versions: dict[str, Version], logs: Collection[str]) -> None:
+        self.versions = versions
+        self.logs = logs
+        self._directory = directory
+        self._seen_as = seen_as
+        self._pins: dict[str, tuple[Entry, bool]] = {}
+        """The open files, each with whether it is a private copy."""
+        self._descriptors = ExitStack()
+        weakref.finalize(self, self._descriptors.close)
+
+    def pin(self, since_ns: int) -> None:
+        """Open the newest files, and copy the small ones. Raises ArchiveError or OSError if one has changed."""
+        files = [(version.modified_ns, name) for name, version in self.saved.items() if stat.S_ISREG(version.kind)]
+        for _, name in heapq.nlargest(PINS_MAX, (file for file in files if file[0] > since_ns)):
+            with pinned(self._directory, self.versions[name].source) as path:
+                descriptor = self._descriptors.enter_context(closing_fd(os.open(path, _READ)))
+            is_small = self.versions[name].size_bytes <= COPY_BYTES_MAX
+            content = os.pread(descriptor, COPY_BYTES_MAX, 0) if is_small else b""
+            status = self._check(name, os.fstat(descriptor))
+            if is_small:
+                descriptor = self._descriptors.enter_context(closing_fd(os.memfd_create("artifact")))
+                os.writev(descriptor, [content])
+            self._pins[name] = Entry(Path(f"/proc/self/fd/{descriptor}"), status, is_descriptor=True), is_small
+
+    @property
+    def saved(self) -> dict[str, Version]:
+        """The artifacts apart from logs."""
+        return {name: version for name, version in self.versions.items() if name not in self.logs}
+
+    def entries(self) -> Iterator[tuple[str, Entry]]:
+        """Yield the entries to pack. Each is valid until the next one. Raises ArchiveError if a file has changed."""
+        for name, version in self.versions.items():
+            if name in self._pins:
+                entry, is_copy = self._pins[name]
+                yield name, entry
+                self._check(name, entry.status if is_copy else entry.path.stat())
+                continue
+            with ExitStack() as stack:
+                try:
+                    path = stack.enter_context(pinned(self._directory, version.source))
+                    status = self._check(name, path.lstat())
+                except FileNotFoundError:
+                    if name not in self.logs:
+                        raise ArchiveError(f"{name} was deleted before it was stored") from None
+                    continue
+                link = link_target(path, name, self._seen_as) if stat.S_ISLNK(status.st_mode) else ""
+                yield name, Entry(path, status, link)
+                self._check(name, status if name in self.logs else path.lstat())
+
+    def _check(self, name: str, status: os.stat_result) -> os.stat_result:
+        version = self.versions[name]
+        current = _version(version.source, status)
+        if name in self._pins:  # A rename or a deletion sets the ctime.
+            current = current._replace(changed_ns=version.changed_ns)
+        if current != version and name not in self.logs:
+            raise ArchiveError(f"{name} changed while it was being stored")
+        return status
+
+
+def sample(directory: Path, name: str, former_bytes: int) -> tuple[int, bytes, bytes] | None:
+    """Return a file's size, and checksums of its ends at a former size and at this one. None if it is no file."""
+    try:
+        with pinned(directory, name) as path, closing_fd(os.open(path, _READ)) as descriptor:
+            size_bytes = os.fstat(descriptor).st_size
+            return size_bytes, _checksum(descriptor, former_bytes), _checksum(descriptor, size_bytes)
+    except OSError:
+        return None
+
+
+def _checksum(descriptor: int, size_bytes: int) -> bytes:
+    count = min(size_bytes, SAMPLE_BYTES)
+    return hashlib.sha256(os.pread(descriptor, count, 0) + os.pread(descriptor, count, size_bytes - count)).digest()
 
 
 def _version(source: str, status: os.stat_result) -> Version:
@@ -109,7 +166,7 @@ def _version(source: str, status: os.stat_result) -> Version:
 
 
 @contextmanager
-def _pinned(directory: Path, source: str) -> Iterator[Path]:
+def pinned(directory: Path, source: str) -> Iterator[Path]:
     """Provide a path to a file in which only the last component can be replaced."""
     parent, _, name = source.rpartition("/")
     with (
@@ -119,10 +176,10 @@ def _pinned(directory: Path, source: str) -> Iterator[Path]:
         yield Path(f"/proc/self/fd/{descriptor}/{name}") if name != "." else directory
 
 
-def _is_open_for_writing(path: Path) -> bool:
+def is_open_for_writing(path: Path) -> bool:
     """Return whether any process can write to a file. The kernel refuses a read lease in exactly that case."""
     try:
-        with closing_fd(os.open(path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK)) as descriptor:
+        with closing_fd(os.open(path, _READ)) as descriptor:
             # If the task opens the file during the lease, the default signal would terminate the agent.
             fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)

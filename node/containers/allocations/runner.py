@@ -276,7 +276,7 @@ class AllocationRunner:
             return
         live.stop_grace_s = grace_s
         if live.checkpointer is not None:
-            live.checkpointer.is_stopping = True
+            live.checkpointer.on_stop()
         live.gang_wait_over.set()
         live.fetching.cancel()
         live.watching.cancel()
@@ -325,6 +325,8 @@ class AllocationRunner:
         """Run the epilog of an exited container, release its resources and report its result."""
         id = live.allocation.id
         live.may_write = False
+        if live.checkpointer is not None:
+            live.checkpointer.close()
         self.credentials.revoke(str(id))
         await live.committed.wait()
         if not outcome.success and live.stop_grace_s is None:
@@ -354,7 +356,7 @@ class AllocationRunner:
         live.watching.cancel()
         self.conditions.set(live.allocation.id, activity="storing artifacts")
         if live.allocation.spec.files.resumes:
-            outcome = await self._checkpointer(live).describe_exit(outcome)
+            return await self._checkpointer(live).collect(outcome)
         return await self._services.work.collect(live.allocation, outcome)
 
     def _checkpointer(self, live: _LiveContainer) -> Checkpointer:
@@ -477,8 +479,8 @@ class AllocationRunner:
             await self._stop(str(id), live.stop_grace_s)
         if container is not None:
             self.conditions.set(id, frozen=self._services.runtime.freezer.is_frozen(str(id)))
-        if live.allocation.spec.files.checkpoint_interval_s:
-            return await self._checkpointer(live).run_until_exit(started_unix_s, self._nursery)
+        if live.allocation.spec.files.resumes:
+            return await self._checkpointer(live).run_until_exit(started_unix_s)
         return await self._services.runtime.wait(str(id))
 
     def _start_checks(self, live: _LiveContainer, *, new: bool = False) -> None:
@@ -593,6 +595,8 @@ class AllocationRunner:
                 raise NodeError("stopped before it started")
             if live.allocation.spec.attached:
                 self.logs.await_owner(live.allocation.id)
+            if live.allocation.spec.files.resumes:
+                await self._checkpointer(live).watch(is_new=True)
             await self._send_lease(live)
             live.may_have_run = True
             await runtime.start(spec)

@@ -43,7 +43,7 @@ from node.host.mounts.volumes import VolumeRoot
 from node.peers.method import Method, msgpack
 from node.peers.rpc import Peers
 from scheduler.model.gang_members import runs_script
-from scheduler.model.spec.files import Content, Files
+from scheduler.model.spec.files import INTERNAL_PATH, Content, Files
 from scheduler.model.spec.transfers import WORK_TARGET, Input, inputs_not_passed_on, is_pattern
 from scheduler.model.task import Allocation, Result
 
@@ -347,14 +347,16 @@ def _read(path: Path) -> Iterator[bytes]:
 
 
 def watched_patterns(allocation: Allocation) -> Sequence[str]:
-    """Return the artifacts for which the home node needs to know whether the attempt has written them, if any."""
+    """Return the files whose saves decide from which state an attempt resumes."""
     files = allocation.spec.files
     if files.checkpoint_interval_s:
         return files.artifacts
-    if not (files.resume and allocation.spec.rank_of(allocation.id.index)):
+    # A batch of Python calls has a journal, and its next attempt removes the files of the unfinished calls.
+    if not files.resume or allocation.spec.life.retry_exit_code:
         return ()
     # Without an interval, --sync makes every file of the work directory a part of the checkpoint.
-    return ("*",) if MANIFEST in files.artifacts else files.artifacts
+    patterns = ("*",) if MANIFEST in files.artifacts else files.artifacts
+    return () if all(map(INTERNAL_PATH.match, patterns)) else patterns
 
 
 async def in_thread(chunks: Iterator[bytes]) -> AsyncIterator[bytes]:

@@ -243,6 +243,10 @@ class Runtime(ABC):
                 "its supervisor does not respond, and may belong to an older release that does not support signals",
             )
 
+    async def write_notice(self, name: str, line: str) -> None:
+        """Add a line to a running container's stderr. A supervisor of release 0.10 ignores it. Raises OSError."""
+        await send_directive(self._index.existing(name), "notice", f"{line}\n")
+
     async def kill(self, name: str) -> None:
         """Stop a container without a grace period."""
         await self.stop(name, 0)

@@ -153,13 +153,15 @@ class Files(Part, frozen=True):
     external_volumes: tuple[str, ...] = ()
     """The names of the user volumes that must exist already, because the job never creates them."""
     resume: bool = False
-    """Whether an attempt starts with the artifacts of the latest earlier attempt that stored any."""
+    """Whether an attempt starts with the last complete save of the earlier ones. An interval implies it."""
     contents: tuple[Content, ...] = ()
     subsets: tuple[Subset, ...] = ()
     resume_reruns: bool = False
     """Whether a rerun of an array's failed tasks starts each with the artifacts of its latest run."""
     checkpoint_interval_s: float = 0.0
     """The interval at which a running task's artifacts are stored, or 0."""
+    checkpoint_logs: tuple[str, ...] = ()
+    """The paths and patterns of the files that never delay a checkpoint."""
 
     @property
     def resumes(self) -> bool:
@@ -174,9 +176,15 @@ class Files(Part, frozen=True):
     def of_task(self, index: int) -> Files:
         """Return the files of one task of an array, which include those of its subsets."""
         own = [subset for subset in self.subsets if subset.first <= index <= subset.last]
-        uploads = (*self.uploads, *(digest for subset in own for digest in subset.uploads))
+        added = (subset for subset in own if not (subset.is_checkpoint and self.resumes))
+        uploads = (*self.uploads, *(digest for subset in added for digest in subset.uploads))
         inputs = (*self.inputs, *(job_input for subset in own for job_input in subset.inputs))
         return replace(self, uploads=uploads, inputs=inputs, subsets=())
+
+    def checkpoint_of(self, index: int) -> str:
+        """Return the digest of the checkpoint that a task has from an earlier run, or ""."""
+        own = (subset for subset in self.subsets if subset.is_checkpoint and subset.first <= index <= subset.last)
+        return next((digest for subset in own for digest in subset.uploads), "")
 
     @property
     def has_work_directory(self) -> bool:
@@ -292,6 +300,9 @@ def check(files: Files) -> None:
 
 def _check_resume(files: Files) -> None:
     require(files.artifacts or not files.resume, "files.resume", True, "Declare the checkpoint with --artifact.")
+    logs = files.checkpoint_logs
+    require(files.resumes or not logs, "files.checkpoint_logs", logs, "Add --checkpoint-every or --resume.")
+    transfers.check_paths("files.checkpoint_logs", logs)
     if interval_s := files.checkpoint_interval_s:
         field = "files.checkpoint_interval_s"
         require(1 <= interval_s <= CHECKPOINT_INTERVAL_S_MAX, field, interval_s, "Use a time from 1 second to 7 days.")

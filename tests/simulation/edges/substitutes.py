@@ -164,6 +164,7 @@ HOST = {
     "node.host.boot:boot_id": lambda: f"boot-{current_host().boot_count}",
     "node.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
     "node.host.inventory:read_pressure": nothing,
+    "node.host.process_tree:tree": lambda _: [os.getpid()],  # Tests write the files of simulated tasks.
     "node.host.process_tree:find_by_path_argument": returning(()),
     "node.host.sessions:has_user_session": lambda: current_host().name in current_host().cluster.power.sessions,
     "node.host.cgroups:Cgroups": returning(SimpleNamespace(names=list)),

@@ -318,6 +318,9 @@ class FakeRuntime:
             raise error(name, "it is not running")
         return container
 
+    async def write_notice(self, name: str, line: str) -> None:
+        self._get_container(name).output += f"{line}\n".encode()
+
     async def kill(self, name: str) -> None:
         await self.stop(name, 0)
 

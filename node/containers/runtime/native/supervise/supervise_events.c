@@ -250,7 +250,7 @@ void on_deadline(void) {
 
 static void on_control_files(void) {
     long long grace_ms = read_number("", "stop", ""), limit_ms = read_number("", "time_limit", "");
-    char text[32];
+    char text[32], notice[2048];
     int number, target, is_strict = 0;
     if (self.phase == RUNNING && read_text("", "signal", text, sizeof text) > 0) {
         if (sscanf(text, "%d %d %d", &number, &target, &is_strict) >= 2) {
@@ -261,6 +261,9 @@ static void on_control_files(void) {
             }
         }
         unlink("signal"); /* acknowledges the signal to the agent */
+    }
+    if (read_text("", "notice", notice, sizeof notice) > 0 && unlink("notice") == 0) {
+        write_agent_notice(notice);
     }
     /* Unless the agent withdrew it. */
     if (self.phase == RUNNING && limit_ms >= 0 && unlink("time_limit") == 0) {

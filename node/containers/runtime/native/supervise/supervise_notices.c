@@ -33,6 +33,14 @@ static void write_slurm_oom_notice(long long kills) {
     write_notice(text);
 }
 
+void write_agent_notice(const char *text) {
+    if (config.label[0]) {
+        write_notice(text);
+    } else if (!self.err.paused) {
+        store_output(&self.err, text, strlen(text));
+    }
+}
+
 void report_kills(long long kills) {
     static const char text[] = "fofoca: out of memory: the kernel has killed a process of this task\n";
     if (kills <= self.reported_kills) {
@@ -41,8 +49,8 @@ void report_kills(long long kills) {
     self.reported_kills = kills;
     if (config.label[0]) {
         write_slurm_oom_notice(kills);
-    } else if (!self.err.paused) {
-        store_output(&self.err, text, sizeof text - 1);
+    } else {
+        write_agent_notice(text);
     }
 }
 

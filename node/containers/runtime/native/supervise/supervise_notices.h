@@ -12,6 +12,9 @@ void report_kills(long long kills);
 /* Write a script's final notice and close the pipe. The writer process exits only after all its pipes are closed. */
 void close_notices(long long kills);
 
+/* Write a line from the agent to the job's output. */
+void write_agent_notice(const char *text);
+
 void write_stop_notice(void);
 
 #endif
