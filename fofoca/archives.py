@@ -260,7 +260,9 @@ def _pieces(name: str, entry: Entry, exact: bool) -> Iterator[bytes]:
     if stat.S_ISDIR(status.st_mode):
         yield _header(name, tarfile.DIRTYPE, 0o755, exact=status if exact else None) if name else b""
         return
-    with open(path, "rb", opener=lambda file, flags: os.open(file, flags if is_descriptor else flags | _NO_FOLLOW)) as file:
+    with open(
+        path, "rb", opener=lambda file, flags: os.open(file, flags if is_descriptor else flags | _NO_FOLLOW)
+    ) as file:
         mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
         yield _header(name, tarfile.REGTYPE, mode, status.st_size, exact=status if exact else None)
         remaining = status.st_size

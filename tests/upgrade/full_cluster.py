@@ -105,6 +105,7 @@ OPTION_EXAMPLES: list[Body] = [
     {"queueing": {"account": "physics", "qos": "high", "reservation": "course"}},
     {"files": {"artifacts": ["checkpoint"], "resume": True}},
     {"files": {"artifacts": ["checkpoint"], "checkpoint_interval_s": 60}},
+    {"files": {"artifacts": ["checkpoint"], "resume": True, "checkpoint_logs": ["metrics"]}},
     {"files": {"volumes": [{"name": "own", "folder": "data/file", "target": "/file"}], "volume_files": ["/file"]}},
     {"literal_labels": True, "placement": {"labels": ["fofoca.external=abcdef"]}},
     {"networking": {"hosts": ["db=192.0.2.1"]}, "security": {"masked_paths": ["/proc/cpuinfo"]}},

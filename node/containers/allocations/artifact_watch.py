@@ -125,7 +125,9 @@ class ArtifactWatch:
         if not mask & _IS_DIRECTORY:
             return [_Event(_CLOSE_WRITE, name)] if mask & _CREATE and self._is_link(name) else []
         if mask & _MOVED_FROM:
-            self._watched = {watch: path for watch, path in self._watched.items() if not f"{path}/".startswith(f"{name}/")}
+            self._watched = {
+                watch: path for watch, path in self._watched.items() if not f"{path}/".startswith(f"{name}/")
+            }
         files = self._add(name) if mask & (_CREATE | _MOVED_TO) else []
         if not mask & _CREATE:
             return []

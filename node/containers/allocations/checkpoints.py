@@ -107,14 +107,17 @@ class Checkpointer:
         """Follow and store the task's saves, and return the container's exit."""
         self._started_unix_s = self._tried_unix_s = started_unix_s
         await self.watch()
-        async with trio.open_nursery() as nursery:
-            if self._patterns:
-                nursery.start_soon(self._repeat, self._observe)
-            if self._patterns and self._interval_s:
-                self._update(problem=NOT_DUE)
-                nursery.start_soon(self._repeat, self._store_if_due)
-            exit_ = await self._runtime.wait(self._name)
-            nursery.cancel_scope.cancel()
+        try:
+            async with trio.open_nursery() as nursery:
+                if self._patterns:
+                    nursery.start_soon(self._repeat, self._observe)
+                if self._patterns and self._interval_s:
+                    self._update(problem=NOT_DUE)
+                    nursery.start_soon(self._repeat, self._store_if_due)
+                exit_ = await self._runtime.wait(self._name)
+                nursery.cancel_scope.cancel()
+        except ExceptionGroup as group:  # Only `wait` raises errors, and the runner needs their types.
+            raise group.exceptions[0] from None
         return exit_
 
     async def _repeat(self, step: Callable[[], Awaitable[float]]) -> None:

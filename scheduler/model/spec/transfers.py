@@ -23,6 +23,7 @@ STEP_INPUT = f"{MERGED_INPUT}/step"
 """Like MERGED_INPUT, for a step whose dependents have the same input. The step returns only its own changes."""
 DIGEST = re.compile(r"sha256:[0-9a-f]{64}")
 DIGEST_EXPECTED = "Use the digest of an uploaded archive, which is `sha256:` and 64 lowercase hexadecimal digits."
+_RELATIVE_EXPECTED = "Use a path relative to the task's work directory, without '..' or a leading '/'."
 
 
 class Input(Part, frozen=True):
@@ -56,19 +57,22 @@ def is_pattern(path: str) -> bool:
 def check(uploads: tuple[str, ...], artifacts: tuple[str, ...], inputs: tuple[Input, ...]) -> None:
     for name, count, count_max in (
         ("uploads", len(uploads), UPLOADS_MAX),
-        ("artifacts", len(artifacts), ARTIFACTS_MAX),
         ("inputs", len(inputs), INPUTS_MAX),
     ):
         require(count <= count_max, f"files.{name}", count, f"A job can list at most {count_max:,} {name}.")
     for digest in uploads:
         require(DIGEST.fullmatch(digest), "files.uploads", digest, DIGEST_EXPECTED)
-    expected = "Use a path relative to the task's work directory, without '..' or a leading '/'."
-    for path in artifacts:
-        require(path and _is_relative(path), "files.artifacts", path, expected)
-        require("**" not in path, "files.artifacts", path, "`**` is not supported. Name the directory instead.")
+    check_paths("files.artifacts", artifacts)
     for job_input in inputs:
         require(job_input.job > 0, "files.inputs.job", job_input.job, "Use a job ID.")
-        require(_is_relative(job_input.directory), "files.inputs.directory", job_input.directory, expected)
+        require(_is_relative(job_input.directory), "files.inputs.directory", job_input.directory, _RELATIVE_EXPECTED)
+
+
+def check_paths(field: str, paths: tuple[str, ...]) -> None:
+    require(len(paths) <= ARTIFACTS_MAX, field, len(paths), f"A job can list at most {ARTIFACTS_MAX} artifacts.")
+    for path in paths:
+        require(path and _is_relative(path), field, path, _RELATIVE_EXPECTED)
+        require("**" not in path, field, path, "`**` is not supported. Name the directory instead.")
 
 
 def check_subsets(subsets: tuple[Subset, ...]) -> None:

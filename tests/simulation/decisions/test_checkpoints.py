@@ -7,7 +7,6 @@ from pathlib import Path
 import pytest
 
 from node.agent.data_directory import DataDirectory
-from node.containers.allocations import checkpoints
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -128,43 +127,76 @@ def test_open_file_delays_checkpoint_but_open_log_is_stored(shell: Shell) -> Non
     write(shell, run, model=1, train_log="line", old_log="closed")
     with (directory(shell, run) / "train.log").open("a"):
         shell.advance(30)
-        write(shell, run, model="trunc")
-        with (directory(shell, run) / "model").open("a"):
+        with (directory(shell, run) / "model").open("w"):
             shell.advance(60)
             assert "It has no newer checkpoint: model is open for writing." in shell.ok("job", "show", job).out
             (second,) = fail_host(shell, job, [run])
     assert files(shell, second) == {"model": "1", "old.log": "closed", "train.log": "line"}
 
 
+def save(shell, run, step, names=("model", "optimizer")):
+    """Replace files atomically."""
+    for name in names:
+        write(shell, run, staged=step)
+        (directory(shell, run) / "staged").rename(directory(shell, run) / name)
+
+
+@pytest.mark.parametrize(("option", "fails_host"), [(EVERY, True), (EVERY, False), (("--resume",), False)])
 @with_shell
-def test_save_that_begins_while_the_files_are_read_is_not_stored_in_part(shell: Shell, monkeypatch) -> None:
-    job, (run,) = start(shell, *EVERY)
-    write(shell, run, model=1, optimizer=1)
-    shell.advance(30)
-    write(shell, run, model=2)
-    read_entries = checkpoints.entries
-    resumed_save = []
+def test_atomic_saves_beside_logs_resume_from_one_recent_save(shell: Shell, option: tuple, fails_host: bool) -> None:
+    job, (run,) = start(shell, *option)
+    with (directory(shell, run) / "appended").open("a", 1) as one, (directory(shell, run) / "w").open("w", 1) as two:
+        for step in range(32):
+            with (directory(shell, run) / "reopened").open("a") as three:
+                for file in (one, two, three):
+                    print(step, file=file)
+            save(shell, run, step)
+            shell.advance(1)
+        save(shell, run, 32, ["model"])
+        if fails_host:
+            shell.cluster.hosts[run.host].power_cut()
+        else:
+            shell.ok("job", "requeue", job)
+        resumed = files(shell, running(shell, job, after=[run])[0])
+    assert resumed.keys() == {"model", "optimizer", "appended", "w", "reopened"}
+    assert resumed["model"] == resumed["optimizer"]
+    assert int(resumed["model"]) >= (8 if fails_host else 31)
 
-    def read_and_resume_save(*arguments):
-        yield from read_entries(*arguments)
-        write(shell, run, optimizer=2)
-        resumed_save.append(True)
 
-    monkeypatch.setattr(checkpoints, "entries", read_and_resume_save)
-    eventually("the agent reads the files", lambda: resumed_save)
-    shell.advance(2)
-    (second,) = fail_host(shell, job, [run])
-    assert files(shell, second) == {"model": "1", "optimizer": "1"}
-
-
-@pytest.mark.parametrize("name", ["logits.txt", "catalog.txt"])
 @with_shell
-def test_data_with_a_name_like_that_of_a_log_delays_the_checkpoint(shell: Shell, name: str) -> None:
-    job, (run,) = start(shell, *EVERY, hosts=1)
+def test_ranks_with_frequent_saves_resume_from_the_same_one(shell: Shell) -> None:
+    job, runs = start(shell, "--checkpoint-every", "10s", "--nodes", 2, hosts=4, tasks=2)
+    for step in range(30):
+        for run in runs:
+            save(shell, run, step)
+        shell.advance(1)
+    save(shell, runs[0], 30)
+    (step,) = {text for run in fail_host(shell, job, runs) for text in files(shell, run).values()}
+    assert int(step) > 8
+
+
+@pytest.mark.parametrize("is_declared", [False, True])
+@with_shell
+def test_file_that_may_be_a_slow_save_is_named_unless_it_is_declared_a_log(shell: Shell, is_declared: bool) -> None:
+    job, (run,) = start(shell, *EVERY, *["--checkpoint-log", "train.*"] * is_declared, hosts=1)
     write(shell, run, model=1)
-    with (directory(shell, run) / name).open("a"):
-        shell.advance(60)
-        assert shell.task(job)["checkpoint_problem"] == f"{name} is open for writing"
+    with (directory(shell, run) / "train.log").open("w"):
+        shell.advance(45)
+        assert ("checkpoint" in shell.task(job)) == is_declared
+        for command in ("logs", "events"):
+            assert shell.ok(command, job).out.count("add --checkpoint-log train.log") == (not is_declared)
+
+
+@with_shell
+def test_resume_skips_a_file_that_was_being_overwritten(shell: Shell) -> None:
+    job, (run,) = start(shell, "--resume", hosts=1)
+    write(shell, run, model="whole")
+    shell.advance(10)
+    with (directory(shell, run) / "model").open("w"):
+        shell.advance(10)
+        shell.ok("job", "requeue", job)
+        (second,) = running(shell, job, after=[run])
+    assert files(shell, second) == {"model": "whole"}
 
 
 @with_shell
@@ -179,18 +211,17 @@ def test_own_files_of_a_python_call_do_not_delay_the_checkpoint(shell: Shell) ->
 
 
 @with_shell
-def test_new_temporary_file_continues_a_save_but_an_older_one_does_not(shell: Shell) -> None:
+def test_open_file_beside_the_artifacts_continues_a_save(shell: Shell) -> None:
     shell.start_cluster([HostSpec()] * 3)
     job = shell.submit("--constraint", "node!=n1", "--artifact", "*.pt", *EVERY, "--", "work")
     (run,) = running(shell, job)
-    write(shell, run, scratch_tmp=0)
-    shell.advance(3)
     write(shell, run, model_pt=1, optimizer_pt=1)
     shell.advance(30)
-    write(shell, run, model_pt=2, optimizer_pt_tmp=2)
-    shell.advance(60)
-    assert "optimizer.pt.tmp" in shell.task(job)["checkpoint_problem"]
-    (second,) = fail_host(shell, job, [run])
+    write(shell, run, model_pt=2)
+    with (directory(shell, run) / "staged").open("w"):
+        shell.advance(60)
+        assert "staged is open" in shell.task(job)["checkpoint_problem"]
+        (second,) = fail_host(shell, job, [run])
     assert files(shell, second) == {"model.pt": "1", "optimizer.pt": "1"}
 
 
@@ -278,7 +309,6 @@ def test_frozen_task_stores_no_half_of_a_save(shell: Shell) -> None:
         ({"exit_code": 3, "timed_out": True}, 0, "stored"),
         ({"exit_code": 75}, 0, "at exit"),
         ({"exit_code": 1}, 0, "stored"),
-        ({"exit_code": 2}, 0, "stored"),
         ({"exit_code": 137, "signal": 9}, 8, "at exit"),
     ],
 )
@@ -287,7 +317,7 @@ def test_files_at_exit_count_only_if_complete(shell: Shell, ending: dict, quiet_
     job, (run,) = start(shell, "--checkpoint-every", "100s", "--retries", 1, hosts=1)
     write(shell, run, model="stored")
     eventually("a checkpoint is stored", lambda: shell.advance(5) or "checkpoint" in shell.task(job))
-    write(shell, run, model="at exit")
+    write(shell, run, model="at exit" if quiet_s or ending["exit_code"] == 75 else "part")
     shell.advance(quiet_s)
     exit_with(shell, run, **ending)
     (second,) = running(shell, job, after=[run])
@@ -299,8 +329,7 @@ def test_file_that_was_left_open_does_not_count_despite_the_exit_code(shell: She
     job, (run,) = start(shell, *EVERY, "--retries", 1, hosts=1)
     write(shell, run, model="stored")
     shell.advance(30)
-    write(shell, run, model="trunc")
-    with (directory(shell, run) / "model").open("a"):
+    with (directory(shell, run) / "model").open("w"):
         shell.advance(3)
     exit_with(shell, run, exit_code=75)
     (second,) = running(shell, job, after=[run])
@@ -487,7 +516,7 @@ def test_gang_does_not_resume_from_save_that_one_rank_has_not_finished(shell: Sh
         for run in runs:
             write(shell, run, shard=step)
         shell.advance(30 if step == 1 else 0)
-    with (directory(shell, runs[1]) / "shard").open("a"):
+    with (directory(shell, runs[1]) / "shard").open("r+"):
         shell.advance(60)
         assert "Task 0: Its last checkpoint" in shell.ok("job", "show", job).out
         assert "the other ranks have not stored" in shell.task(job)["checkpoint_problem"]

@@ -5,7 +5,7 @@ import os
 import pytest
 
 from fofoca.archives import ArchiveError, extract, pack_labelled
-from node.containers.allocations.live_artifacts import entries, scan
+from node.containers.allocations.live_artifacts import Snapshot, scan
 
 
 @pytest.fixture
@@ -16,7 +16,7 @@ def work(tmp_path):
 
 
 def packed(work, versions, label="label"):
-    return b"".join(pack_labelled(entries(work, versions, "/run/work"), label))
+    return b"".join(pack_labelled(Snapshot(work, "/run/work", versions, ()).entries(), label))
 
 
 @pytest.mark.parametrize("pattern", ["*", "."])
@@ -67,3 +67,19 @@ def test_absolute_link_to_another_artifact_becomes_relative(work, tmp_path):
     (work / "latest").symlink_to("/run/work/out/model")
     extract([packed(work, scan(work, ["latest", "out"], "/run/work"))], tmp_path / "next")
     assert os.readlink(tmp_path / "next/latest") == "out/model"
+
+
+@pytest.mark.parametrize(("size_bytes", "is_renamed"), [(10, False), (10, True), (1 << 20, True), (1 << 20, False)])
+def test_pinned_file_outlives_its_replacement_unless_it_is_large_and_overwritten(work, size_bytes, is_renamed):
+    (work / "out/model").write_bytes(b"1" * size_bytes)
+    os.utime(work / "out/model", (1000, 1000))
+    snapshot = Snapshot(work, "/run/work", scan(work, ["out"], "/run/work"), ())
+    snapshot.pin(0)
+    (work / "out" / ("next" if is_renamed else "model")).write_bytes(b"2" * size_bytes)
+    if is_renamed:
+        (work / "out/next").rename(work / "out/model")
+    if is_renamed or size_bytes == 10:
+        assert b"1" * size_bytes in b"".join(pack_labelled(snapshot.entries(), "label"))
+    else:
+        with pytest.raises(ArchiveError, match="out/model changed"):
+            b"".join(pack_labelled(snapshot.entries(), "label"))

@@ -1,0 +1,153 @@
+"""Random writers, whose operations `Saves` receives in batches. Each file's content is the number of its save."""
+
+import random
+from collections.abc import Iterator
+
+import pytest
+
+from scheduler.executor.saves import Mode, Saves
+
+QUIET_S = 5.0
+POLL_S = 0.02
+STYLES = ("atomic", "staged", "in place", "directory", "numbered")
+
+
+class Task:
+    """Performs operations on a model of a directory, and records each state that an observer could store."""
+
+    def __init__(self, seed: int) -> None:
+        self.rng = rng = random.Random(seed)
+        self.style = rng.choice(STYLES)
+        self.names = ["model", "optimizer", "ema"][: 1 if self.style == "numbered" else rng.randint(1, 3)]
+        self.pause_s = rng.choice((0.2, 1, 8))
+        self.write_s = 0 if self.pause_s < QUIET_S else rng.choice((0, 0.5, 7))
+        self.log = rng.choice((None, Mode.APPEND, Mode.STDERR, Mode.STDOUT, Mode.WRITE_ONLY, "reopened"))
+        self.saves = Saves(QUIET_S, 0.0, lambda _: True)
+        self.files: dict[str, int | None] = {}
+        self.states: dict[int, dict[str, int | None]] = {}
+        self.saves.wanted = self.states
+        self.finished = 0
+
+    def wait(self, duration_s: float) -> None:
+        for step_s in (POLL_S, duration_s, POLL_S):
+            if (omitted := self.saves.omitted()) is not None:
+                self.states[self.saves.state] = {name: save for name, save in self.files.items() if name not in omitted}
+            self.saves.advance(self.saves.now_s + step_s)
+            if (save := self.saves.complete()) is not None:
+                self.number_of(self.states[save.state])
+
+    def number_of(self, files: dict[str, int | None]) -> int:
+        """Return the save from which a program would resume, and fail if it is incomplete."""
+        assert None not in files.values(), files
+        newest = max((save for save in files.values() if save), default=0)
+        assert not newest or sum(save == newest for save in files.values()) == len(self.names), files
+        return newest
+
+    def write(self, name: str, save: int) -> Iterator[None]:
+        if name not in self.files:
+            self.saves.create(name)
+        self.saves.write(name, 0, None if name in self.files else 0)
+        self.files[name] = None
+        self.saves.set_mode(name, Mode.WRITE_ONLY)
+        self.wait(self.write_s)
+        yield
+        self.saves.write(name, 100, 100)
+        self.saves.close(name)
+        self.files[name] = save
+        yield
+
+    def rename(self, source: str, target: str) -> Iterator[None]:
+        self.saves.rename(source, target)
+        for name in [name for name in self.files if f"{name}/".startswith(f"{source}/")]:
+            self.files[target + name.removeprefix(source)] = self.files.pop(name)
+        yield
+
+    def save(self, number: int) -> Iterator[None]:
+        if self.style == "directory":
+            self.saves.create("new", is_directory=True)
+        for name in self.names:
+            yield from self.write({"in place": name, "directory": f"new/{name}"}.get(self.style, f"new-{name}"), number)
+            if self.style in ("atomic", "numbered"):
+                yield from self.rename(f"new-{name}", name if self.style == "atomic" else f"{name}-{number}")
+        for name in self.names if self.style == "staged" else ():
+            yield from self.rename(f"new-{name}", name)
+        if self.style == "directory":
+            yield from self.rename("new", f"step-{number}")
+
+    def run(self) -> Iterator[None]:
+        if self.log:
+            self.saves.create("log")
+            self.saves.close("log") if self.log == "reopened" else self.saves.set_mode("log", self.log)
+        self.wait(2)
+        while self.saves.now_s < 40 or self.finished < 5:
+            if self.log:
+                self.saves.write("log", self.finished, 1)
+                self.saves.close("log" if self.log == "reopened" else "")
+            yield from self.save(self.finished + 1)
+            self.finished += 1
+            self.wait(self.pause_s)
+            yield
+
+
+@pytest.mark.parametrize("first_seed", [0, 1000])
+def test_only_whole_saves_are_complete_and_the_newest_is_recent(first_seed: int) -> None:
+    for seed in range(first_seed, first_seed + 150):
+        print("seed", seed)
+        task = Task(seed)
+        for _ in task.run():
+            pass
+        save = task.saves.complete()
+        assert save is not None
+        assert task.number_of(task.states[save.state]) >= task.finished - 1
+
+
+def test_task_that_is_killed_at_any_point_leaves_only_a_whole_save() -> None:
+    accepted = 0
+    for seed in range(600):
+        print("seed", seed)
+        task = Task(seed)
+        for _ in zip(range(task.rng.randrange(1, 10 ** task.rng.randint(1, 3))), task.run(), strict=False):
+            pass
+        killed_s = task.saves.now_s + POLL_S
+        task.saves.advance(killed_s, is_paused=True)
+        for name in task.saves.open_names:
+            task.saves.close(name)
+        if task.saves.complete_at_exit(killed_s, has_chosen=False, declared=task.names):
+            task.number_of(task.files)
+            accepted += 1
+    assert accepted > 50
+
+
+def replace(saves: Saves, name: str, pause_s: float) -> int:
+    """Replace a file atomically, pause, and return the state."""
+    saves.rename("", name)
+    for step_s in (POLL_S, pause_s, POLL_S):
+        saves.advance(saves.now_s + step_s)
+    return saves.state
+
+
+@pytest.mark.parametrize(
+    ("first", "cycle"),
+    [
+        (["optimizer"], [("model", 0), ("optimizer", 1)]),
+        ([], [("status", 0.2), ("model", 0.2), ("status", 0.2), ("optimizer", 0.2), *[("status", 1)] * 7]),
+    ],
+)
+def test_other_writes_do_not_move_the_end_of_a_save(first: list[str], cycle: list[tuple[str, float]]) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    mixed, is_mixed = set(), False
+    for name, pause_s in [*((name, 1) for name in first), *cycle * 20]:
+        is_mixed = {"model": True, "optimizer": False}.get(name, is_mixed)
+        state = replace(saves, name, pause_s)
+        mixed |= {state} if is_mixed else set()
+        assert (save := saves.complete()) is None or save.state not in mixed
+
+
+def test_slow_save_is_no_log_although_a_status_file_changes_meanwhile() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True)
+    replace(saves, "status", 1)
+    saves.create("model")
+    saves.set_mode("model", Mode.WRITE_ONLY)
+    for _ in range(20):
+        replace(saves, "status", 1)
+    assert saves.obstacle() == ("model", "is open for writing")
