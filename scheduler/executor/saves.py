@@ -161,11 +161,11 @@ class Saves:
             write = self._open[name]
         elif former and growth_bytes and not former.is_renamed:
             write = former
-            if not former.replaces or former.count == 1:
-                # A short series of appends can be one save. So can a longer one that began with a truncation.
-                if self._earliest_s - former.began_s >= (SERIES_S if former.replaces else self.quiet_s):
-                    self._add_log(name)
-                    return
+            # A short series of appends can be one save. So can a longer one that began with a truncation.
+            is_long = self._earliest_s - former.began_s >= (SERIES_S if former.replaces else self.quiet_s)
+            if is_long and (not former.replaces or former.count == 1):
+                self._add_log(name)
+                return
         else:
             write = self._begin(name, is_new=False)
         write.replaces |= growth_bytes is None and not write.is_new
