@@ -64,8 +64,8 @@ class Entry(NamedTuple):
     path: Path
     status: os.stat_result
     link: str = ""
-    is_descriptor: bool = False
-    """Whether `path` is the link to an open file in /proc, which must be followed."""
+    reopen: Callable[[], IO[bytes]] | None = None
+    """Opens the content of a file that may no longer be at `path`."""
 
 
 def pack_path(path: str | os.PathLike[str], base: str | os.PathLike[str] = ".", *, exact: bool = False) -> Archive:
@@ -253,16 +253,14 @@ def _entries(
 
 
 def _pieces(name: str, entry: Entry, exact: bool) -> Iterator[bytes]:
-    path, status, link, is_descriptor = entry
+    path, status, link, reopen = entry
     if link:
         yield _header(name, tarfile.SYMTYPE, 0o777, link=link)
         return
     if stat.S_ISDIR(status.st_mode):
         yield _header(name, tarfile.DIRTYPE, 0o755, exact=status if exact else None) if name else b""
         return
-    with open(
-        path, "rb", opener=lambda file, flags: os.open(file, flags if is_descriptor else flags | _NO_FOLLOW)
-    ) as file:
+    with reopen() if reopen else open(path, "rb", opener=lambda to, flags: os.open(to, flags | _NO_FOLLOW)) as file:
         mode = 0o755 if status.st_mode & stat.S_IXUSR else 0o644
         yield _header(name, tarfile.REGTYPE, mode, status.st_size, exact=status if exact else None)
         remaining = status.st_size

@@ -66,6 +66,7 @@ class JobOptions(TypedDict, total=False):
     artifact: Sequence[str]
     checkpoint_every: float | str
     resume: bool
+    checkpoint_log: Sequence[str]
     volume: Sequence[Any]
     volume_file: Sequence[str]
     tmpfs: Sequence[Any]
@@ -211,6 +212,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "artifact": ("files.artifacts", "text", True),
     "checkpoint_every": ("files.checkpoint_interval_s", "time", False),
     "resume": ("files.resume", "flag", False),
+    "checkpoint_log": ("files.checkpoint_logs", "text", True),
     "volume": ("files.volumes", "volume", True),
     "volume_file": ("files.volume_files", "text", True),
     "tmpfs": ("files.tmpfs", "tmpfs", True),

@@ -7,14 +7,16 @@ and all content therefore comes from a descriptor that was opened without follow
 import fcntl
 import hashlib
 import heapq
+import io
 import os
 import signal
 import stat
 import weakref
-from collections.abc import Collection, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from fofoca.archives import ENTRIES_MAX, ArchiveError, Entry, artifact_sources, find_matches
 from fofoca.sync_manifest import link_target
@@ -90,7 +92,7 @@ class Snapshot:
         self._directory = directory
         self._seen_as = seen_as
         self._pins: dict[str, tuple[Entry, bool]] = {}
-        """The open files, each with whether it is a private copy."""
+        """The newest files, each with whether it is a copy in memory."""
         self._descriptors = ExitStack()
         weakref.finalize(self, self._descriptors.close)
 
@@ -98,15 +100,15 @@ class Snapshot:
         """Open the newest files, and copy the small ones. Raises ArchiveError or OSError if one has changed."""
         files = [(version.modified_ns, name) for name, version in self.saved.items() if stat.S_ISREG(version.kind)]
         for _, name in heapq.nlargest(PINS_MAX, (file for file in files if file[0] > since_ns)):
-            with pinned(self._directory, self.versions[name].source) as path:
-                descriptor = self._descriptors.enter_context(closing_fd(os.open(path, _READ)))
-            is_small = self.versions[name].size_bytes <= COPY_BYTES_MAX
-            content = os.pread(descriptor, COPY_BYTES_MAX, 0) if is_small else b""
-            status = self._check(name, os.fstat(descriptor))
-            if is_small:
-                descriptor = self._descriptors.enter_context(closing_fd(os.memfd_create("artifact")))
-                os.writev(descriptor, [content])
-            self._pins[name] = Entry(Path(f"/proc/self/fd/{descriptor}"), status, is_descriptor=True), is_small
+            with ExitStack() as stack:
+                path = stack.enter_context(pinned(self._directory, self.versions[name].source))
+                is_small = self.versions[name].size_bytes <= COPY_BYTES_MAX
+                descriptor = (stack if is_small else self._descriptors).enter_context(closing_fd(os.open(path, _READ)))
+                link = Path(f"/proc/self/fd/{descriptor}")
+                reopen: Callable[[], IO[bytes]] = partial(open, link, "rb")
+                if is_small:
+                    reopen = partial(io.BytesIO, os.pread(descriptor, COPY_BYTES_MAX, 0))
+                self._pins[name] = Entry(link, self._check(name, os.fstat(descriptor)), reopen=reopen), is_small
 
     @property
     def saved(self) -> dict[str, Version]:
