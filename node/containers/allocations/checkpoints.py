@@ -44,6 +44,7 @@ CLEANUP_S = 120.0
 SMALL_BYTES = 16 << 20
 """The size up to which a save is stored again only because its logs have grown."""
 WARNING_PAUSE_S = 3600.0
+STOP_DELAY_S_MAX = 1.0
 NOT_DUE = "the first interval of the attempt is not over"
 UNWRITTEN = "the attempt has not written any artifact yet, apart from logs"
 _ERRORS = (NodeError, ArchiveError, MountError, ContainerError, OSError)
@@ -65,6 +66,7 @@ class Checkpointer:
         self._is_first_rank = allocation.spec.rank_of(allocation.id.index) == 0
         self._filled_ns, self._received = self._work.received(allocation)
         self._saves = Saves(quiet_s(self._interval_s), time.time(), partial(is_selected, patterns=self._patterns))
+        self._lock = trio.Lock()
         self._watch: ArtifactWatch | None = None
         self._candidates: dict[bool, tuple[int, Snapshot]] = {}
         """The latest states that may be complete. One with a possibly temporary file does not displace the other."""
@@ -81,7 +83,8 @@ class Checkpointer:
     async def watch(self, *, is_new: bool = False) -> None:
         """Begin to follow the task's file operations. `is_new` is whether its command has not started yet."""
         if self._watch is None and self._patterns:
-            await trio.to_thread.run_sync(self._begin_watch, is_new)
+            async with self._lock:
+                await trio.to_thread.run_sync(self._begin_watch, is_new)
 
     def _begin_watch(self, is_new: bool) -> None:
         directory, _ = self._work.paths(self._allocation)
@@ -94,9 +97,13 @@ class Checkpointer:
         if not is_new:
             self._saves.lose_order()
 
-    def on_stop(self) -> None:
-        """Record that the node begins to stop the attempt. Its save may then be killed during a pause."""
-        self._stop_unix_s = min(self._stop_unix_s, time.time())
+    async def before_stop(self) -> None:
+        """Take in the operations before the stop signal, because any later close can be the effect of a kill."""
+        with trio.move_on_after(STOP_DELAY_S_MAX), suppress(*_ERRORS):
+            async with self._lock:
+                if self._watch is not None and self._stop_unix_s == math.inf:
+                    await trio.to_thread.run_sync(self._poll, (), True)
+        self._stop_unix_s = min(self._stop_unix_s, math.nextafter(time.time(), math.inf))
 
     def close(self) -> None:
         if self._watch is not None:
@@ -143,7 +150,8 @@ class Checkpointer:
         is_at_limit = 0 <= time.time() - limit_unix_s <= self._allocation.spec.stop_grace_s + self._saves.quiet_s
         is_paused = is_at_limit or self._stop_unix_s < math.inf or self._runtime.freezer.is_frozen(self._name)
         pids = self._runtime.access.command_processes(self._name)
-        busy_s = await trio.to_thread.run_sync(self._follow, pids, is_paused)
+        async with self._lock:
+            busy_s = await trio.to_thread.run_sync(self._follow, pids, is_paused)
         idle_s = min((time.time() - self._saves.changed_s) / 8, POLL_S_MAX, self._saves.quiet_s / POLLS_PER_QUIET)
         return max(POLL_S_MIN, idle_s, busy_s * IDLE_PER_SCAN)
 
@@ -311,7 +319,8 @@ class Checkpointer:
         is_written = True
         try:
             if self._patterns:
-                final, is_written, result = await trio.to_thread.run_sync(self._judge_exit, result)
+                async with self._lock:
+                    final, is_written, result = await trio.to_thread.run_sync(self._judge_exit, result)
         except _ERRORS as error:
             log.warning("cannot read a task's artifacts", allocation=self._name, why=str(error))
             final = None
@@ -343,7 +352,9 @@ class Checkpointer:
         if is_unchanged or (result.exit_code in SAVED_EXIT_CODES and not is_killed and not saves.is_abandoned()):
             return saves.current(), is_written or (self._is_first_rank and not is_unchanged), result
         ended_unix_s = result.ended_unix_s or saves.now_s
-        doubtful_s = min(self._stop_unix_s, ended_unix_s - (1 if is_killed else saves.quiet_s))
+        doubtful_s = ended_unix_s - (1 if is_killed else saves.quiet_s)
+        if self._stop_unix_s <= ended_unix_s + POLL_S_MIN:
+            doubtful_s = self._stop_unix_s
         if result.timed_out:
             limit_unix_s = self._started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
             doubtful_s = min(doubtful_s, max(limit_unix_s, ended_unix_s - self._allocation.spec.stop_grace_s - 1))

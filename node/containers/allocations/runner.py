@@ -275,13 +275,11 @@ class AllocationRunner:
             self._report_exit(id, Result(error="the node has no container for this allocation"))
             return
         live.stop_grace_s = grace_s
-        if live.checkpointer is not None:
-            live.checkpointer.on_stop()
         live.gang_wait_over.set()
         live.fetching.cancel()
         live.watching.cancel()
         if live.started:
-            self._nursery.start_soon(self._stop, str(id), grace_s)
+            self._nursery.start_soon(self._stop, live, grace_s)
 
     def remove(self, id: AllocationId) -> None:
         """Remove an exited container in the background. Its output is stored."""
@@ -476,7 +474,7 @@ class AllocationRunner:
         self._start_checks(live, new=container is None)
         self._post(ContainerStarted(id, started_unix_s, endpoint))
         if live.stop_grace_s is not None:
-            await self._stop(str(id), live.stop_grace_s)
+            await self._stop(live, live.stop_grace_s)
         if container is not None:
             self.conditions.set(id, frozen=self._services.runtime.freezer.is_frozen(str(id)))
         if live.allocation.spec.files.resumes:
@@ -521,8 +519,11 @@ class AllocationRunner:
         except Exception as bug:
             log.exception("health checks stopped after an internal error", allocation=str(id), why=str(bug))
 
-    async def _stop(self, name: str, grace_s: float) -> None:
+    async def _stop(self, live: _LiveContainer, grace_s: float) -> None:
+        name = str(live.allocation.id)
         try:
+            if live.checkpointer is not None:
+                await live.checkpointer.before_stop()
             await self._services.runtime.stop(name, grace_s)
         except UnknownContainerError:
             log.debug("a container exited before it was stopped", container=name)

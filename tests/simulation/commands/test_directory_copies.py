@@ -505,6 +505,7 @@ def test_attempt_that_resumes_lacks_the_paths_that_earlier_ones_deleted(shell: S
     shutil.rmtree(directory / "old")
     for name in "12":
         (directory / "inbox" / name).rename(directory / name)
+        shell.advance(8)
         shell.ok("job", "requeue", job)
         directory = work_directory(shell, job)
     names = (str(path.relative_to(directory)) for path in directory.rglob("*"))

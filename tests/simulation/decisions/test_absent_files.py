@@ -101,6 +101,7 @@ def test_gang_keeps_the_artifacts_of_its_earlier_attempt_while_it_waits(shell: S
     shell = start(shell)
     job = shell.submit(*TASK, "--nodes", "2", "--artifact", "data", "--resume", "--", "serve")
     produce(shell, job, "saved")
+    shell.advance(8)
     shell.output(f"scontrol requeuehold {job}")
     shell.advance(20)
     holders = sorted({node for file in shell.ok("file", "ls", "--json").json for node in file["nodes"]})

@@ -472,6 +472,7 @@ def test_rank_with_sync_follows_rank_0_unless_it_has_written_any_file(shell: She
     runs = running(shell, job, 2)
     for run in runs[: 1 + has_own]:
         write(shell, run, model=run.index)
+    shell.advance(8)
     shell.ok("job", "requeue", job)
     assert [files(shell, run)["model"] for run in running(shell, job, 2, after=runs)] == ["0", "1" if has_own else "0"]
 
