@@ -298,7 +298,7 @@ def _original(name: str, entry: Entry, known: SyncCache) -> Entry:
 
 
 def _fingerprint(known: SyncCache, name: str, entry: Entry) -> str:
-    path, status, link = entry
+    path, status, link, _ = entry
     if link:
         return f"l:{link}"
     if not stat.S_ISREG(status.st_mode):

@@ -420,7 +420,7 @@ class _Merge:
         selection = Selection(self._root, ())
         with suppress(DirectoryTooLarge):  # The files that were selected until then are still compared.
             selection.add_directory(())
-        for name, (path, status, _) in selection.entries.items():
+        for name, (path, status, *_) in selection.entries.items():
             if name in self._versions or name in self.cache.results or name.endswith((".out", ".log")):
                 continue
             if name not in self._manifest and "/." in f"/{name}":  # Editors and other tools create hidden files.
