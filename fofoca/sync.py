@@ -423,7 +423,7 @@ def _send(
 
 
 def _require_unchanged(listing: Listing, fingerprints: Mapping[str, str]) -> None:
-    for name, (path, status, _) in listing.items():
+    for name, (path, status, *_) in listing.items():
         is_touched = stat.S_ISREG(status.st_mode) and version_of([path.lstat()]) != version_of([status])
         if is_touched and fingerprint(path, status) != fingerprints[name]:  # A log may have grown.
             raise _FileChanged(f"{name} changed while it was being read. Try again, or list it in {RULES_FILE}.")
@@ -450,7 +450,7 @@ def _groups(listing: Listing) -> Iterator[list[str]]:
     bytes_max = max(ARCHIVE_BYTES_MIN, sum(entry.status.st_size for entry in listing.values()) // NEW_ARCHIVES)
     names: list[str] = []
     size_bytes = 0
-    for name, (_, status, _) in listing.items():
+    for name, (_, status, *_) in listing.items():
         if names and size_bytes + status.st_size > bytes_max:
             yield names
             names = []

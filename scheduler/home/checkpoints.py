@@ -32,9 +32,11 @@ def checkpoints_of(job: Job, indices: Iterable[int]) -> tuple[tuple[int, str], .
 
 def resume_point(job: Job, index: int) -> str:
     """Return the digest of a task's own newest checkpoint, which may come from an earlier run, or ""."""
+    return "" if job.task(index).state is State.SUCCEEDED else _own(job, index) or job.spec.files.checkpoint_of(index)
+
+
+def _own(job: Job, index: int) -> str:
     record = job.task(index)
-    if record.state is State.SUCCEEDED:
-        return ""
     if record.checkpoint is not None:
         return record.checkpoint.digest
     # Up to release 0.10, a task without an interval had no checkpoint in its record.
@@ -42,7 +44,7 @@ def resume_point(job: Job, index: int) -> str:
         result = attempt.result
         if result is not None and result.checkpoint is None and result.artifacts and not result.unwritten:
             return result.artifacts
-    return job.spec.files.checkpoint_of(index)
+    return ""
 
 
 def needed_checkpoints(job: Job) -> tuple[str, ...]:
@@ -50,7 +52,7 @@ def needed_checkpoints(job: Job) -> tuple[str, ...]:
     if not job.spec.files.resumes:
         return ()
     unfinished = [index for index, record in job.unpacked.items() if not record.state.final]
-    digests = [resume_point(job, index) for index in unfinished]
+    digests = [_own(job, index) for index in unfinished]
     digests += (checkpoint.digest for index in unfinished for checkpoint in _recorded(job.task(index)))
     return tuple(filter(None, digests))
 

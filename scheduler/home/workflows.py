@@ -14,6 +14,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from scheduler.home.archived import lacks_secrets
+from scheduler.home.checkpoints import resume_point
 from scheduler.home.job_table import JobTable
 from scheduler.home.jobs import Job
 from scheduler.home.origins import with_origin
@@ -227,18 +228,9 @@ def _with_checkpoints(spec: JobSpec, runs: Iterable[tuple[Job, Iterable[int]]]) 
     """Return a rerun's spec in which the tasks of these runs start from their checkpoints."""
     files = spec.files
     # The files of a batch of Python calls include those of its failed calls.
-    if not files.resumes or (spec.life.retry_exit_code and not files.resume_reruns):
+    if not (files.resume_reruns or (files.resumes and not spec.life.retry_exit_code)):
         return spec
     members = ((run, member) for run, share in runs for index in share for member in run.element_tasks(index))
     digests = {member: digest for run, member in members if (digest := resume_point(run, member))}
     subsets = (Subset(first=index, last=index, uploads=(digests[index],), is_checkpoint=True) for index in digests)
     return replace(spec, files=replace(spec.files, subsets=(*spec.files.subsets, *subsets)))
-
-
-def resume_point(run: Job, index: int) -> str:
-    """Return the newest artifacts of a task of an array with `resume_reruns`, or ""."""
-    task = run.task(index)
-    results = (*(attempt.result for attempt in task.previous), task.result)
-    digests = [each.uploads[0] for each in run.spec.files.subsets if each.is_checkpoint and each.first == index]
-    digests += (result.artifacts for result in results if result is not None and result.artifacts)
-    return digests[-1] if digests and run.spec.files.resume_reruns else ""
