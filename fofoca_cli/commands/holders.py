@@ -1,12 +1,12 @@
 """`fofoca node who`: show who holds the nodes and their GPUs, and until when."""
 
 import time
-from collections.abc import Iterator, Mapping
-from typing import Any, TypedDict
+from collections.abc import Iterator
+from typing import TypedDict, cast
 
 import click
 
-from fofoca.documents import JobSummaryDocument, TaskDocument
+from fofoca.documents import GrantDocument, JobSummaryDocument, TaskDocument
 from fofoca_cli import output
 from fofoca_cli.support import connect
 
@@ -67,8 +67,7 @@ def _holdings(job: JobSummaryDocument) -> Iterator[Holding]:
     for task in running:
         request = job["asked"] | task.get("asked", {})
         limit_s = task.get("time_limit_s", job["asked"].get("time_limit_s"))
-        shares: Any = task.get("grants") or task.get("layout") or [_own_share(job, task)]
-        for share in shares:
+        for share in task.get("grants") or task.get("layout") or [_own_share(job, task)]:
             yield Holding(
                 node=share["node"],
                 user=job["owner"],
@@ -81,10 +80,10 @@ def _holdings(job: JobSummaryDocument) -> Iterator[Holding]:
             )
 
 
-def _own_share(job: JobSummaryDocument, task: TaskDocument) -> Mapping[str, Any]:
+def _own_share(job: JobSummaryDocument, task: TaskDocument) -> GrantDocument:
     members = [component for component in job["asked"].get("components", ()) for _ in range(component.get("nodes", 1))]
     request = members[task["index"]] if members else job["asked"]
-    return {**request, **task.get("asked", {}), **task.get("resize", {}), "node": task["node"]}
+    return cast("GrantDocument", {**request, **task.get("asked", {}), **task.get("resize", {}), "node": task["node"]})
 
 
 def _sum(first: Holding, second: Holding) -> Holding:

@@ -212,9 +212,9 @@ def spelled_as_in(command: Iterable[str], columns: Sequence[str]) -> list[str]:
     ]
 
 
-def spell_columns(rows: dict[str, Any], words: Iterable[str]) -> None:
-    """Spell the columns in the API field `rows` as a command and the rows' own resources do."""
-    rows["columns"] = spelled_as_in((*words, *rows.get("resources", {}).values()), rows["columns"])
+def spell_columns(fields: dict[str, Any], words: Iterable[str]) -> None:
+    """Spell the columns in the `fields` of a body's `rows` as a command and the rows' own resources do."""
+    fields["columns"] = spelled_as_in((*words, *fields.get("resources", {}).values()), fields["columns"])
 
 
 def check_options(options: Mapping[str, Any], columns: Sequence[str], command: str) -> None:

@@ -152,7 +152,7 @@ class AgentClient(DocumentApi):
         ids = set(str(query.get("ids", "")).split(","))
         others: list[ListedJob] = []
         for batch in batched(sorted(ids), IDS_PER_REQUEST, strict=False):
-            listed = self.list_holders(others=1, owner=str(query.get("owner", "")) or None, ids=",".join(batch) or None)
+            listed = self.list_holders(others=1, ids=",".join(batch) or None)
             others += cast("list[ListedJob]", listed)
             missing = missing or self.missing
         self.missing = missing

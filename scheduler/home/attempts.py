@@ -14,7 +14,8 @@ from scheduler.core.effects import Effects
 from scheduler.home.checkpoints import checkpoints_of
 from scheduler.home.home_only_fields import with_short_array, without_home_only_fields
 from scheduler.home.job_ids import JobIds
-from scheduler.home.jobs import UNATTEMPTED, Job
+from scheduler.home.job_records import UNATTEMPTED
+from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.home.write_leases import WriteLeases
 from scheduler.model.allocated import GPU, has_all_gpus

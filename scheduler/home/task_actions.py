@@ -19,7 +19,8 @@ from scheduler.home.bound_range import BoundRange
 from scheduler.home.deadlines import shorten_time_limit
 from scheduler.home.job_constraints import would_block_siblings
 from scheduler.home.job_ids import JobIds
-from scheduler.home.jobs import UNATTEMPTED, Job
+from scheduler.home.job_records import UNATTEMPTED
+from scheduler.home.jobs import Job
 from scheduler.home.leases import LeaseGranter
 from scheduler.home.lifecycle import Transition, advance, reinstated, with_late_result
 from scheduler.home.meters import Meters

@@ -8,7 +8,8 @@ from collections.abc import Callable, Iterable
 
 from msgspec.structs import replace
 
-from scheduler.home.jobs import Job, LedgerWait
+from scheduler.home.job_records import LedgerWait
+from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, phase_of
 from scheduler.model.job import Constraint, JobSpec, Operator
 from scheduler.model.report import LEDGER_UNREACHABLE

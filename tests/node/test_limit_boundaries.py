@@ -20,7 +20,8 @@ from node.peers.events.event import EventQuery
 from node.peers.events.log import EventLog
 from node.volumes.registry import UserVolume, VolumeRegistry
 from scheduler.core.effects import Effects
-from scheduler.home.jobs import UNATTEMPTED, Job
+from scheduler.home.job_records import UNATTEMPTED
+from scheduler.home.jobs import Job
 from scheduler.home.retention import JobRetention
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import Overloaded

@@ -9,7 +9,7 @@ from dataclasses import replace
 import msgspec
 import trio
 
-from node.api.framework.parameters import OWNER, YES, Parameter
+from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import HISTORY, route
 from node.api.jobs.job_list import IDS, list_request, listed_rows
@@ -36,7 +36,6 @@ _OF_TASK = (
 
 @route(
     "GET /v1/holders",
-    OWNER,
     IDS,
     Parameter("others", YES, "omit the caller's own jobs"),
     headers=HISTORY,
@@ -49,8 +48,7 @@ async def list_holders(context: RequestContext) -> list[JobSummaryDocument]:
             "Only operators can see other users' jobs on this cluster. An operator can allow it with "
             "`fofoca settings set policy/default public_queue=true`."
         )
-    filters = {name: context.text(name) for name in ("owner", "ids") if context.text(name)}
-    request = list_request(context, state="pending,running", tasks="live", **filters)
+    request = list_request(context, state="pending,running", tasks="live", ids=context.text("ids"))
     jobs = []
     for _, _, encoded in await listed_rows(replace(request, principal=replace(caller, role=Role.OPERATOR))):
         await trio.lowlevel.checkpoint()

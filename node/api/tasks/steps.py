@@ -11,8 +11,8 @@ from node.api.framework.parameters import TASKS
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, call, route
 from node.api.framework.services import Services
-from node.api.schema.documents import StepDetailsDocument, StepDocument, TaskStepsDocument
 from node.api.schema.render import to_document
+from node.api.schema.step_documents import StepDetailsDocument, StepDocument, TaskStepsDocument
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.steps import JobStep, TaskSteps
 from node.peers.fan_out import Responses, fan_out

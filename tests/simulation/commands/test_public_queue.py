@@ -28,6 +28,7 @@ def test_colleague_sees_who_holds_gpus_but_nothing_private_and_changes_nothing(s
         "ben mine PD  UNLIMITED",
     ]
     assert ben.output(f"squeue -h -j {job}_1 -o %u") == "ana"
+    assert ben.output("squeue -h -u ben -o %u") == "ben"
     assert ben.output("squeue -h --me -o %u") == "ben"
     (holding,) = json.loads(ben.ok("node", "who", "--json").out)
     assert (holding["node"], holding["user"], holding["job"], holding["gpus"]) == ("n2", "ana", job, 2)
