@@ -50,7 +50,7 @@ def _has_directives(path: Path) -> bool:
     return False
 
 
-def read_scripts(request: Mapping[str, Any], base: Path) -> dict[str, Any]:
+def read_scripts(body: Mapping[str, Any], base: Path) -> dict[str, Any]:
     """Run `fofoca slurm read-scripts` in a directory, and return its response. Blocks. Raises WorkflowError."""
     if main := importlib.util.find_spec("_fofoca_main"):
         command = [sys.executable, str(main.origin), "fofoca_cli"]
@@ -58,11 +58,11 @@ def read_scripts(request: Mapping[str, Any], base: Path) -> dict[str, Any]:
         command = [program]
     else:
         raise WorkflowError(
-            f"jobs.{next(iter(request['steps']))}: A batch script needs the `fofoca` command, which the client-only "
+            f"jobs.{next(iter(body['steps']))}: A batch script needs the `fofoca` command, which the client-only "
             "package lacks. Install the full package, or submit the workflow on a node."
         )
     finished = subprocess.run(
-        [*command, "slurm", "read-scripts"], input=json.dumps(request).encode(), cwd=base, capture_output=True
+        [*command, "slurm", "read-scripts"], input=json.dumps(body).encode(), cwd=base, capture_output=True
     )
     if finished.returncode:
         raise WorkflowError(finished.stderr.decode(errors="replace").strip().removeprefix("fofoca: "))

@@ -106,11 +106,11 @@ def _step_body(location: str, step: Step, given: Mapping[str, Any], site: Site) 
 
 
 def script_step_body(
-    location: str, words: Sequence[str], typed: Mapping[str, Any], site: Site, **options: Any
+    location: str, words: Sequence[str], fields: Mapping[str, Any], site: Site, **options: Any
 ) -> dict[str, Any]:
     """Like `script_body`, but errors name the step."""
     try:
-        body = script_body(words, typed, site, **options)
+        body = script_body(words, fields, site, **options)
         job_body.check_shared_output(body)
     except (CommandError, Conflict, InvalidValue) as error:
         raise CommandError(f"{location}: {error}") from None

@@ -36,7 +36,7 @@ def connected_site() -> Site:
 
 def script_body(
     words: Sequence[str],
-    typed: Mapping[str, Any],
+    fields: Mapping[str, Any],
     site: Site,
     *,
     export: str | None = None,
@@ -45,24 +45,24 @@ def script_body(
 ) -> dict[str, Any]:
     """Return the request body for a job that runs a script with its #SBATCH directives.
 
-    `words` has the script's path and arguments. `typed` has the fields of the options, which override the directives.
+    `words` has the script's path and arguments. `fields` come from the options, which override the directives.
     """
     path = Path(words[0])
     text, (options, *other_components), warnings = _read(path, site)
     if export:
         options["export"] = export
-    for warning in (*warnings, *_warnings(path, options, typed.get("script", {}), bool(strict))):
+    for warning in (*warnings, *_warnings(path, options, fields.get("script", {}), bool(strict))):
         warn(as_advice(f"{path}: {warning}"))
-    queueing = typed.get("queueing", {})
+    queueing = fields.get("queueing", {})
     if queueing.get("exclusive"):
         options.setdefault("exclusive", "")
-    if "memory_bytes" in typed:
-        options["mem"] = f"{max(1, typed['memory_bytes'] >> 20)}M"
+    if "memory_bytes" in fields:
+        options["mem"] = f"{max(1, fields['memory_bytes'] >> 20)}M"
     if not other_components:
         options = _with_partition_memory(site, options, queueing.get("partition", ""))
-    has_size = not typed.keys().isdisjoint(("memory_bytes", "cpu_milli", "extra", "gang", "limit", "limits"))
+    has_size = not fields.keys().isdisjoint(("memory_bytes", "cpu_milli", "extra", "gang", "limit", "limits"))
     body = job_body(options, _submission(path, text, words[1:]), other_components, has_equal_nodes=has_size)
-    for name, value in typed.items():
+    for name, value in fields.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value
     if "rows" in body:
         spell_columns(body["rows"], (*words[1:], text))
