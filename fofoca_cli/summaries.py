@@ -42,7 +42,7 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
         yield f"running on {nodes}, {_usage(running)}"
     if finished := summary["finished"]:
         yield f"finished, {_usage(finished)}"
-    if request and (running or finished):
+    if request and (running or finished) and "row_resources" not in request:
         yield f"requested per task: {_amounts(request.get('cpu_milli', 0), request.get('memory_bytes', 0))}"
 
 

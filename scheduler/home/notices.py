@@ -157,4 +157,4 @@ def cancellation_text(reason: str, by: str) -> str:
     """Return the text of a cancellation event, which names the user or else the reason."""
     if by:
         return f"cancelled by {by}"
-    return format_notice_text("cancelled", reason.removeprefix("cancelled"))
+    return format_notice_text("cancelled", reason.removeprefix("cancelled").strip())

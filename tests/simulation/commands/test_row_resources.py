@@ -191,6 +191,18 @@ def test_rerun_keeps_the_sizes_of_rows_unless_it_sets_one_for_all(shell):
 
 
 @with_shell
+def test_edit_of_only_resources_repeats_no_finished_row(shell):
+    shell.start_cluster([HOST])
+    job = sweep(shell, "n,mem 1,32M 2,32M", "--memory", "{mem}", "--", "serve", "{n}")
+    shell.advance(5)
+    kill(shell, job, 1, oom=False)
+    kill(shell, job, 2)
+    rerun = sweep(shell, "n,mem 1,64M 2,96M", "--rerun", job, "--memory", "{mem}", "--", "serve", "{n}")
+    shell.advance(5)
+    assert sizes(shell, rerun) == {2: 96}
+
+
+@with_shell
 def test_failure_limit_counts_final_failures_across_a_restart_and_spares_running_tasks(shell):
     shell.start_cluster([HOST])
     job = sweep(shell, "n 1 2 3 4 5 6", "--array", "%2", "--retries", "1", "--max-failures", "2", "--", "serve")
