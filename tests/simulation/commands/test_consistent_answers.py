@@ -90,7 +90,8 @@ def test_rerun_keeps_earlier_changes_and_warns_if_it_lacks_a_requested_one(shell
 def test_workflow_rerun_changes_the_memory_of_one_step(shell):
     shell.start_cluster([HostSpec()])
     steps = {"prepare": {"job": QUICK}, "solve": {"job": FAILING}, "plot": {"job": FAILING, "needs": ["solve"]}}
-    jobs = request(shell, "POST", "workflows", {"jobs": steps})["jobs"]
+    accepted = request(shell, "POST", "workflows", {"jobs": steps})
+    jobs = accepted["jobs"]
     shell.advance(5)
     refused = shell.run(f"fofoca job rerun {jobs['prepare']} --failed --memory 200M")
     assert "such as solve" in refused.err
@@ -98,7 +99,7 @@ def test_workflow_rerun_changes_the_memory_of_one_step(shell):
         ids = shell.output(f"fofoca job rerun {jobs['solve']} --failed {options}").split()
         assert [request(shell, "GET", f"jobs/{job}")["asked"]["memory_bytes"] >> 20 for job in ids] == [200, 64]
         shell.advance(5)
-    assert "whole workflow" in shell.run("fofoca job rerun last --memory 200M").err
+    assert "whole workflow" in shell.run(f"fofoca job rerun {accepted['workflow']} --memory 200M").err
 
 
 @with_shell

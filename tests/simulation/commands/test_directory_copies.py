@@ -326,6 +326,7 @@ def test_rerun_gets_the_current_files_or_warns(shell: Shell) -> None:
     assert "old copy" not in shell.ok("job", "rerun", job, "--wait").err
     operator = shell.with_token("ops", "operator")
     assert "old copy" in operator.ok("job", "rerun", job).err
+    shell.advance(30)
     with pytest.raises(ApiProblem, match="Only its owner"):
         operator.api().rerun_job(job, {"uploads": {"a": []}})
 

@@ -63,6 +63,25 @@ def test_rows_are_matched_by_their_values(shell):
     assert plan(shell, rerun.replace("--wait", "--from grid")) == [("grid", "1,3-6", "requested")]
 
 
+@pytest.mark.filterwarnings("error")
+@with_shell
+def test_python_client_reruns_a_sweep_and_a_workflow(shell):
+    shell.start_cluster([HostSpec()])
+    client = shell.client()
+    small = {"image": IMAGE, "cpu": 0.1, "memory": "32M"}
+    first = client.submit(["exit", "{}"], each_line=["0", "3"], name="codes", **small)
+    first.wait()
+    again = client.submit(["exit", "{}"], each_line=["00", "0"], rerun=first, **small)
+    status = first.wait()
+    assert (status.name, status.state) == ("codes", "succeeded")
+    assert [task.index for task in client.job(again, this_run=True).tasks()] == [3]
+    steps = {"a": {"command": ["exit", "0"]}, "b": {"command": ["exit", "0"], "needs": "a"}}
+    workflow = client.submit_workflow({"defaults": small, "jobs": steps})
+    workflow.wait()
+    assert list(client.submit_workflow({"defaults": small, "jobs": steps}, rerun=workflow)) == []
+    assert list(client.submit_workflow({"defaults": small, "jobs": steps}, rerun=workflow, start_from="b")) == ["b"]
+
+
 @pytest.mark.parametrize("later_jobs", [0, 12])
 @with_shell
 def test_removing_the_failed_row_completes_the_sweep(shell, later_jobs):
