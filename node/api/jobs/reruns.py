@@ -1,7 +1,7 @@
 """The endpoint that runs a job, a sweep or a workflow again, either as it is stored or with new definitions."""
 
 import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -50,7 +50,7 @@ from scheduler.model.array_rows import check_rows
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import WarningText, as_advice, warning_fields
-from scheduler.model.ranges import positions_in
+from scheduler.model.ranges import positions_in, sequence_of, subtract_ranges
 from scheduler.model.workflow_id import workflow_id
 from scheduler.settings.resubmission import as_submitted
 
@@ -299,6 +299,7 @@ async def _submit_edited(
         await changed_files.load(context.services.files, job.owner, [*specs, *(run.spec for run in runs)])
         kept = plan_edits(plan, specs, needs, changed_files, body.start_from)
         notes.extend(as_advice(f"{name} keeps its results, although {reason}") for name, reason in kept.items())
+        notes.extend(map(as_advice, _describe_remaining_files(plan)))
         if changed_files.new_files:
             text = "finished tasks are not repeated for these new files (if a step reads them, use --from)"
             notes.append(as_advice(f"{text}: {abbreviate(sorted(changed_files.new_files))}"))
@@ -346,6 +347,18 @@ def _new_definitions(
         except InvalidSpec as error:
             raise InvalidValue(with_step_name(f"[0].{error.field}", [spec]), error.value, error.expected) from None
     return [with_known_rows(spec, plan.earlier.get(step_name(spec))) for spec in specs], needs
+
+
+def _describe_remaining_files(plan: Plan) -> Iterator[str]:
+    """Yield a warning for each step whose removed tasks have written files that later steps can still read."""
+    for step in plan.steps:
+        history = plan.earlier.get(step_name(step.spec))
+        if history is None or history.latest.spec.files.has_work_directory:
+            continue
+        removed = subtract_ranges(history.whole, step.whole or ())
+        has_results = any(index not in history.failures for index in sequence_of(removed))
+        if has_results and history.latest.spec.writes_lasting_files:
+            yield f"removed tasks of {step.spec.name} have left their files. Delete those that later steps would read"
 
 
 def _with_own_variables(spec: JobSpec, inherited: Sequence[str]) -> JobSpec:

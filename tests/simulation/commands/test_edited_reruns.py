@@ -161,6 +161,18 @@ def test_rerun_waits_until_a_cancelled_writer_has_been_killed(shell):
     assert repeated.started_unix_s >= cancelled.ended_unix_s
 
 
+@with_shell
+def test_removing_a_finished_row_names_its_files_in_a_shared_directory(shell):
+    shell.start_cluster([HostSpec()])
+    ana = shell.login("ana")
+    sweep = "fofoca submit --chdir /home --memory 100M --each-line list --wait {} -- exit 0"
+    write(ana, list="a\nb\n")
+    ana.output(sweep.format(""))
+    write(ana, list="b\n")
+    assert "have left their files" in ana.run(sweep.format("--rerun last")).err
+    assert "have left their files" not in ana.run(sweep.format("--rerun last")).err
+
+
 @pytest.mark.parametrize("command", ["-- true", "job.sh"])
 @with_shell
 def test_only_explicit_variables_and_code_belong_to_the_definition(shell, command):
