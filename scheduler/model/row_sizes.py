@@ -57,12 +57,13 @@ def for_each_size[Result](spec: JobSpec, rule: Callable[[JobSpec], Result]) -> d
 @contextmanager
 def naming_row(spec: JobSpec, row: int, *errors: type[Exception]) -> Iterator[None]:
     """Add a row and its resource columns to the message of a refusal. `errors` are further kinds of refusal."""
+    refusals: tuple[type[Exception], ...] = (OperationNotAllowed, *errors)
     try:
         yield
     except InvalidSpec as error:
         expected = f"{error.expected} This concerns {describe_row(spec, row)}."
         raise InvalidSpec(error.field, error.value, expected, code=error.error_code) from None
-    except (OperationNotAllowed, *errors) as error:
+    except refusals as error:
         error.args = (f"{str(error).removesuffix('.')}. This concerns {describe_row(spec, row)}.",)
         raise
 
