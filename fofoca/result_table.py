@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Iterable, Sequence
+from typing import cast
 
 from fofoca.documents import ResultRowDocument, ResultsDocument
 from fofoca.errors import ClientError
@@ -39,7 +40,7 @@ class ResultPages:
 
 
 def _flat_table(rows: Sequence[ResultRowDocument]) -> list[Row]:
-    results = [json.loads(text) if (text := row.get("result")) else {} for row in rows]
+    results: list[Row] = [json.loads(text) if (text := row.get("result")) else {} for row in rows]
     parameters = [row.get("parameters") or {} for row in rows]
     leading = ("step", "index") if any("step" in row for row in rows) else ("index",)
     middle = ("state", "run_s", "memory_peak_bytes")
@@ -53,10 +54,10 @@ def _flat_table(rows: Sequence[ResultRowDocument]) -> list[Row]:
             "Report the same names from every task."
         )
     own_columns = (*leading, *middle, *trailing)
-    blank = dict.fromkeys((*leading, *parameter_columns.values(), *middle, *result_columns.values(), *trailing))
+    blank: Row = dict.fromkeys((*leading, *parameter_columns.values(), *middle, *result_columns.values(), *trailing))
     return [
         blank
-        | {column: value for column, value in row.items() if column in own_columns}
+        | {column: value for column, value in cast("Row", row).items() if column in own_columns}
         | {parameter_columns[name]: value for name, value in own_parameters.items()}
         | {result_columns[name]: value for name, value in result.items()}
         for row, own_parameters, result in zip(rows, parameters, results, strict=True)
