@@ -28,7 +28,7 @@ def test_sweep_is_corrected_resumed_and_ranked(fofoca: CommandLine, tmp_path: Pa
         return outputs[-1]
 
     try:
-        run("fofoca lab up --nodes 3")
+        run("fofoca lab up --nodes 3 --ha")
         assert run_transcript("docs/guides/training.md", run, lambda name, text: None) == 9
         assert re.search(r"starting at epoch [1-9]", outputs[-2])
         assert [line.split()[-1] for line in outputs[-1].splitlines()] == ["loss", "0.133", "1.1566", "6.0207"]
