@@ -21,6 +21,7 @@ SERIES_S = 15.0
 IDLE_PER_BUSY = 4
 """The minimum ratio of a pause in a series to the time of a write. The writer of shards is busy most of the time."""
 AT_ONCE_S = 0.1
+PROOF_S = 1.0
 STARTUP_SAVES = 2
 """The number of saves that can precede the opening of a log. A program's configuration looks like a save."""
 NAMES_MAX = 100_000
@@ -129,7 +130,11 @@ class Saves:
         """The names of the preceding save, each with the number of its writes."""
         self._series: dict[str, _Series] = {}
         self._complete: Save | None = None
-        self._is_order_known = self._is_count_known = True
+        self._is_count_known = True
+        self._proof_s = 0.0
+        """Negative while it is unknown which file begins a save. The pauses between saves make up for it."""
+        self._blind_s = math.inf
+        """The time in which the order of the first save was not observed."""
         self._margin_s = 0.0
         """The amount by which the pauses between saves exceed those within them. It is negative if they do not."""
 
@@ -212,6 +217,8 @@ class Saves:
             self._finish(write)
         if not is_temporary or is_open:
             self.remove(source)
+            if source in self._latest and not self._latest[source].is_renamed:  # Its name may be a temporary one.
+                del self._latest[source]
 
     def remove(self, name: str) -> None:
         self.logs.discard(name)
@@ -224,7 +231,8 @@ class Saves:
 
     def lose_order(self, *, has_missed: bool = True) -> None:
         """Record that operations were missed, or that the order of the last ones is unknown."""
-        self._is_order_known = False
+        self._proof_s = -PROOF_S
+        self._blind_s = math.inf if has_missed else self.now_s - self._earliest_s
         if has_missed:
             self._is_count_known = False
             self._save, self._previous = {}, {}
@@ -285,7 +293,7 @@ class Saves:
         for log in [log for log in self._open.values() if any(_may_be_log(log, old) for old in save)]:
             self._add_log(log.name)  # No file of a save stays open from before one save until after the next.
         if is_after_pause:
-            self._is_order_known, self._margin_s = True, 0.0
+            self._proof_s = self._margin_s = 0.0
         else:
             self._judge(save, write, series)
         self._saves += 1
@@ -310,12 +318,16 @@ class Saves:
         repeated = sorted((write for write in save if not write.is_new), key=lambda write: write.first)
         inner_s = max((write.pause_s for write in repeated[1:]), default=0.0)
         is_distinct = following.pause_s > 2 * inner_s
+        if following.pause_s > 2 * self._blind_s:  # No second save can have begun in that time.
+            self._proof_s = 0.0
+        self._blind_s = math.inf
         if len(repeated) > 1:
             self._margin_s += 2 * following.pause_max_s - inner_s
-            self._is_order_known |= is_distinct and self._margin_s > 0
+            if self._proof_s < 0:  # One long pause can be an accident on a busy host.
+                self._proof_s += min(following.pause_s, PROOF_S / 4) - 2 * inner_s
             # A single write of the last file before the first save would shift all saves. Only the pauses reveal that.
             is_in_order = is_distinct or repeated == sorted(repeated, key=lambda write: write.rank)
-            if not (is_in_order and self._is_order_known and self._margin_s >= 0):
+            if not (is_in_order and self._is_aligned):
                 return
         if following.before.state not in self.wanted or not (following.replaces or series is not None):
             return
@@ -327,6 +339,10 @@ class Saves:
         others = set(self._recent(save, following.first)).difference(repeated)
         if all(series is not None and write.is_new and write.name.startswith(series) for write in others):
             self._complete = following.before._replace(number=self._number(save))
+
+    @property
+    def _is_aligned(self) -> bool:
+        return self._proof_s >= 0 and self._margin_s >= 0
 
     def _recent(self, save: Collection[_Write], position: int) -> Iterator[_Write]:
         """Yield the files that existed at a position, and that could belong to the same save as these writes."""
@@ -439,7 +455,7 @@ class Saves:
             return state if has_chosen and not save and self._is_count_known else None
         if not self._saves and self._is_count_known and self.received.keys().isdisjoint(self._save):
             return state if has_chosen or self._save.keys() == set(declared) else None
-        is_aligned = len(save) == 1 or (self._is_order_known and self._margin_s >= 0)
+        is_aligned = len(save) == 1 or self._is_aligned
         is_alone = all(write in save or write.is_new for write in self._recent(save, self._position + 1))
         return state if is_aligned and is_alone and self._resembles_previous() else None
 

@@ -72,6 +72,7 @@ class Checkpointer:
         """The latest states that may be complete. One with a possibly temporary file does not displace the other."""
         self._newest: tuple[Save, Snapshot] | None = None
         self._stored: tuple[int, dict[str, Version]] | None = None
+        self._differences: dict[tuple[int, str], float] = {}
         self._report = CheckpointReport()
         self._started_unix_s = self._tried_unix_s = self._fresh_unix_s = time.time()
         """The last try to store a save, and the last time at which no checkpoint was missing."""
@@ -164,7 +165,7 @@ class Checkpointer:
         pause_s = max(self._scan_s * IDLE_PER_SCAN, is_known * self._saves.quiet_s / POLLS_PER_QUIET)
         if time.time() - self._scanned_unix_s >= pause_s:
             self._add_candidate(pids, is_paused)
-            self._keep_newest(is_scanned=True)
+            self._keep_newest(is_scanned=not self._differences)
             self._obstacle = self._saves.obstacle()
         return busy_s
 
@@ -182,7 +183,7 @@ class Checkpointer:
 
     def _add_candidate(self, pids: Collection[int], is_paused: bool) -> None:
         saves = self._saves
-        state, open_before, began_s = saves.state, saves.open_names, time.thread_time()
+        state, began_s = saves.state, time.thread_time()
         try:
             versions = self._scan()
             snapshot = self._snapshot(versions, saves.omitted() or ())
@@ -195,13 +196,7 @@ class Checkpointer:
         self._poll(pids, is_paused)
         if saves.state != state:
             return
-        # The kernel reports no operation for a file that is only opened or mapped, or that is reached through a link.
-        for name, version in versions.items():
-            if version.is_open and name not in snapshot.logs and name not in saves.open_names:
-                saves.write(name, version.size_bytes, 0)
-            elif not version.is_open and name in open_before:
-                saves.close(name)
-        if saves.state != state or (omitted := saves.omitted()) is None:
+        if not self._agrees_with_scan(versions, snapshot.logs) or (omitted := saves.omitted()) is None:
             return
         snapshot.versions = {name: version for name, version in snapshot.versions.items() if name not in omitted}
         if former is None:
@@ -213,6 +208,26 @@ class Checkpointer:
             saves.lose_order()
         else:
             former.versions = snapshot.versions
+
+    def _agrees_with_scan(self, versions: dict[str, Version], logs: Collection[str]) -> bool:
+        """Return whether a scan found the same files open as the operations did. Otherwise correct them.
+
+        The kernel reports nothing for a file that is only opened or mapped, or that is reached through a link. Its
+        reports also come slightly before an open or a close takes effect, so a difference must last.
+        """
+        saves, known = self._saves, self._saves.open_names
+        names = {name for name, version in versions.items() if version.is_open != (name in known) and name not in logs}
+        self._differences = {
+            (saves.state, name): self._differences.get((saves.state, name), saves.now_s) for name in names
+        }
+        for (_, name), since_s in self._differences.items():
+            if saves.now_s - since_s < POLL_S_MAX:
+                continue
+            if name in known:
+                saves.close(name)
+            else:
+                saves.write(name, versions[name].size_bytes, 0)
+        return not names
 
     def _scan(self) -> dict[str, Version]:
         directory, seen_as = self._work.paths(self._allocation)

@@ -151,3 +151,19 @@ def test_slow_save_is_no_log_although_a_status_file_changes_meanwhile() -> None:
     for _ in range(20):
         replace(saves, "status", 1)
     assert saves.obstacle() == ("model", "is open for writing")
+
+
+@pytest.mark.parametrize("is_aligned", [False, True])
+def test_one_long_pause_does_not_show_the_order_after_missed_operations(is_aligned: bool) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    saves.lose_order()
+    if not is_aligned:
+        saves.rename("", "optimizer")
+    for number in range(200):
+        saves.rename("", "model")
+        saves.advance(saves.now_s + (0.3 if number == 5 else 0))
+        saves.advance(saves.now_s)
+        saves.rename("", "optimizer")
+        for _ in range(3):
+            saves.advance(saves.now_s + 0.01)
+    assert (saves.complete() is not None) == is_aligned
