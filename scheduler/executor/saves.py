@@ -388,6 +388,10 @@ class Saves:
         return self._changed_s
 
     @property
+    def has_written(self) -> bool:
+        return bool(self._latest)
+
+    @property
     def open_names(self) -> dict[str, Mode | None]:
         return {name: write.mode for name, write in self._open.items()}
 

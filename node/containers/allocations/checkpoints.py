@@ -189,8 +189,7 @@ class Checkpointer:
             snapshot = self._snapshot(versions, saves.omitted() or ())
             former = next((each for known, each in self._candidates.values() if known == state), None)
             if former is None:
-                with suppress(ArchiveError, OSError):  # The following operations explain the change.
-                    snapshot.pin(self._filled_ns)
+                snapshot.pin(self._filled_ns)
         finally:
             self._scanned_unix_s, self._scan_s = time.time(), time.thread_time() - began_s
         self._poll(pids, is_paused)
@@ -362,6 +361,7 @@ class Checkpointer:
             saves.close(name)
         self._obstacle = saves.obstacle()
         is_written = self._is_written(snapshot.versions if self._is_first_rank else snapshot.saved)
+        is_written |= self._is_first_rank and saves.has_written  # A program can set the times of its files.
         is_killed = bool(result.signal or result.oom_killed or (result.exit_code or 0) > 128)
         is_unchanged = not is_written and self._received.issubset(snapshot.versions)
         if is_unchanged or (result.exit_code in SAVED_EXIT_CODES and not is_killed and not saves.is_abandoned()):

@@ -97,10 +97,10 @@ class Snapshot:
         weakref.finalize(self, self._descriptors.close)
 
     def pin(self, since_ns: int) -> None:
-        """Open the newest files, and copy the small ones. Raises ArchiveError or OSError if one has changed."""
+        """Open the newest files, and copy the small ones. One that has changed already is left out."""
         files = [(version.modified_ns, name) for name, version in self.saved.items() if stat.S_ISREG(version.kind)]
         for _, name in heapq.nlargest(PINS_MAX, (file for file in files if file[0] > since_ns)):
-            with ExitStack() as stack:
+            with suppress(ArchiveError, OSError), ExitStack() as stack:
                 path = stack.enter_context(pinned(self._directory, self.versions[name].source))
                 is_small = self.versions[name].size_bytes <= COPY_BYTES_MAX
                 descriptor = (stack if is_small else self._descriptors).enter_context(closing_fd(os.open(path, _READ)))
