@@ -131,7 +131,7 @@ class ArtifactWatch:
         files = self._add(name) if mask & (_CREATE | _MOVED_TO) else []
         if not mask & _CREATE:
             return []
-        if len(files) > 1:
+        if sum(not is_open for *_, is_open in files) > 1:
             self._saves.lose_order(has_missed=False)
         closed = _MODIFY | _CLOSE_WRITE
         return [

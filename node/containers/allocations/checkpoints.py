@@ -171,7 +171,9 @@ class Checkpointer:
 
     def _poll(self, pids: Collection[int], is_paused: bool) -> None:
         assert self._watch is not None
-        self._saves.advance(time.time(), is_paused=is_paused)
+        # Operations after the stop signal must not seem to precede it, even if the clock has not advanced.
+        stop_unix_s = self._stop_unix_s if self._stop_unix_s < math.inf else 0.0
+        self._saves.advance(max(time.time(), stop_unix_s), is_paused=is_paused)
         self._watch.poll(pids)
         self._keep_newest(is_scanned=False)
 
