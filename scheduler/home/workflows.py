@@ -171,8 +171,8 @@ def plan_rerun(
         for dependent in cancelled_dependents(jobs, job):
             history = History(jobs, dependent)
             spec = with_origin(jobs, dependent, _repetition(history, sorted(history.failures)), continues=same_ids)
-            reason = (State.CANCELLED.value, tuple(index_ranges(spec.indices())))
-            plan.steps.append(Step(spec, (), history.first_run, history.whole, (reason,)))
+            cancelled = (State.CANCELLED.value, tuple(index_ranges(spec.indices())))
+            plan.steps.append(Step(spec, (), history.first_run, history.whole, (cancelled,)))
 
 
 def _selected(job: Job, history: History, tasks: Ranges) -> list[int]:

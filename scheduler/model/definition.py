@@ -1,7 +1,6 @@
 """Decide whether two specs define the same work. The column `defines` of the option table selects the fields."""
 
 import re
-from functools import reduce
 
 from msgspec.structs import replace
 
@@ -31,4 +30,7 @@ def _comparable(spec: JobSpec) -> JobSpec:
 
 def _value(spec: JobSpec, field: str) -> object:
     """Return a field's value. A missing section has the same value as an empty field."""
-    return reduce(lambda part, name: getattr(part, name, None), field.split("."), spec) or None
+    value: object = spec
+    for name in field.split("."):
+        value = getattr(value, name, None)
+    return value or None

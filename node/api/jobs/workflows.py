@@ -148,7 +148,7 @@ def with_step_name(field: str, specs: Sequence[JobSpec]) -> str:
 
 
 def planned_tasks(steps: Iterable[Step]) -> list[PlannedTasksDocument]:
-    documents = []
+    documents: list[PlannedTasksDocument] = []
     for step in steps:
         resumed = sorted(subset.first for subset in step.spec.files.subsets if subset.is_checkpoint)
         documents += (

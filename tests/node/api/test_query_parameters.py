@@ -29,6 +29,7 @@ SHARED_READERS = {
     "strict": r"admit\(",
     "pins": r"context\.pins\(\)",
     "home": r"at=at_requested_home",
+    "key": r"idempotency_key\(context",
 }
 
 

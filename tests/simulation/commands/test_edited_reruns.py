@@ -165,12 +165,15 @@ def test_rerun_waits_until_a_cancelled_writer_has_been_killed(shell):
 def test_removing_a_finished_row_names_its_files_in_a_shared_directory(shell):
     shell.start_cluster([HostSpec()])
     ana = shell.login("ana")
-    sweep = "fofoca submit --chdir /home --memory 100M --each-line list --wait {} -- exit 0"
-    write(ana, list="a\nb\n")
-    ana.output(sweep.format(""))
+    sweep = "fofoca submit --memory 100M --each-line list {} job.sh"
+    write(ana, list="a\nb\n", job_sh="#!/bin/sh\n")
+    job = int(ana.output(sweep.format("--chdir /home")))
+    shell.advance(5)
+    shell.finish(job)
+    ana.ok("job", "wait", job)
     write(ana, list="b\n")
-    assert "have left their files" in ana.run(sweep.format("--rerun last")).err
-    assert "have left their files" not in ana.run(sweep.format("--rerun last")).err
+    assert "have left their files" in ana.run(sweep.format("--chdir /home --rerun last")).err
+    assert "have left their files" not in ana.run(sweep.format("--chdir /home --rerun last")).err
 
 
 @pytest.mark.parametrize("command", ["-- true", "job.sh"])
