@@ -105,7 +105,7 @@ def send_rerun(
 ) -> NamedJobsDocument:
     """Send a job or workflow as a rerun. `options` and `files` are those that have defined it."""
     agents = connect.agents()
-    definitions = [*files, *(path for values in options for path in table_files(values))]
+    definitions = [*files, *(Path(path) for values in options for path in table_files(values))]
     variables = [str(variable).partition("=")[0] for values in options for variable in values.get("env") or ()]
 
     def request(sent: dict[str, Any]) -> NamedJobsDocument:

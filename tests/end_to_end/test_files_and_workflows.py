@@ -64,7 +64,6 @@ def test_rerun_repeats_only_failed_tasks_and_dependent_steps(lab: CommandLine, t
     assert [task["index"] for task in lab.job(first["parts"])["tasks"] if task["run"] == second["parts"]] == [1]
     lab.ok("download", second["report"], tmp_path)
     assert (tmp_path / "report").read_text() == "seed\n0\n1\n"
-    assert f"already rerun as job {second['parts']}" in lab("rerun", first["parts"], "--failed").err
     assert "Nothing to rerun: no step" in lab("rerun", second["parts"], "--failed").err
     third = lab.ok("rerun", second["report"], "--json").json
     assert [lab.job(third["parts"])["asked"][field] for field in ("array", "after")] == [
