@@ -427,8 +427,8 @@ class Saves:
             if self._is_part(write):
                 return write.name, "is open for writing"
         recent = self._recent(self._save.values(), self._position + 1) if self._save else ()
-        write = max(recent, key=lambda write: (not write.is_renamed, write.last), default=None)
-        return write.name if write else "an artifact", f"has changed in the last {self.quiet_s:g} s"
+        newest = max(recent, key=lambda write: (not write.is_renamed, write.last), default=None)
+        return newest.name if newest else "an artifact", f"has changed in the last {self.quiet_s:g} s"
 
     def is_abandoned(self) -> bool:
         """Return whether the newest write had stalled until the exit closed it, as that of a killed child does."""

@@ -105,7 +105,7 @@ class Snapshot:
                 is_small = self.versions[name].size_bytes <= COPY_BYTES_MAX
                 descriptor = (stack if is_small else self._descriptors).enter_context(closing_fd(os.open(path, _READ)))
                 link = Path(f"/proc/self/fd/{descriptor}")
-                reopen: Callable[[], IO[bytes]] = partial(open, link, "rb")
+                reopen: Callable[[], IO[bytes]] = partial(io.FileIO, link)
                 if is_small:
                     reopen = partial(io.BytesIO, os.pread(descriptor, COPY_BYTES_MAX, 0))
                 self._pins[name] = Entry(link, self._check(name, os.fstat(descriptor)), reopen=reopen), is_small
