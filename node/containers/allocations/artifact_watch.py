@@ -54,6 +54,7 @@ class ArtifactWatch:
         self._descriptor = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self._watched: dict[int, str] = {}
         self._samples: dict[str, tuple[int, bytes]] = {}
+        self._searched, self._searched_s = set[str](), 0.0
         self._add("")
 
     def close(self) -> None:
@@ -73,7 +74,10 @@ class ArtifactWatch:
             if name in growths and growths[name][1] is None:
                 growths[name] = growths[name][0], 0
         self._report(events + later, growths)
-        if unknown := [name for name, mode in self._saves.open_names.items() if mode is None]:
+        unknown = [name for name, mode in self._saves.open_names.items() if mode is None]
+        # A search can miss a process that has just started, so it is repeated.
+        if not self._searched.issuperset(unknown) or (unknown and abs(self._saves.now_s - self._searched_s) >= 1):
+            self._searched, self._searched_s = set(unknown), self._saves.now_s
             for name, mode in self._modes(pids, unknown).items():
                 self._saves.set_mode(name, mode)
 
@@ -192,7 +196,7 @@ class ArtifactWatch:
         for name in names:
             with suppress(OSError), pinned(self._directory, name) as path:
                 inodes[PurePath(name).name, path.lstat().st_ino] = name
-        modes = dict.fromkeys(names, Mode.OTHER)
+        modes: dict[str, Mode] = {}
         for pid in {each for first in pids for each in process_tree.tree(first)}:
             for link in Path(f"/proc/{pid}/fd").glob("*"):
                 # The name comes first, because the status of another file can hang on a network file system.
@@ -200,7 +204,9 @@ class ArtifactWatch:
                     base = link.readlink().name
                     if any(base == each for each, _ in inodes) and (name := inodes.get((base, link.stat().st_ino), "")):
                         flags = int(Path(f"/proc/{pid}/fdinfo/{link.name}").read_text().split()[3], 8)
-                        modes[name] = min(modes[name], _mode(link.name, flags), key=lambda mode: mode.value)
+                        modes[name] = min(
+                            modes.get(name, Mode.OTHER), _mode(link.name, flags), key=lambda mode: mode.value
+                        )
         return modes
 
 
