@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from node.agent.data_directory import DataDirectory
+from node.containers.allocations.slurm_variables import slurm_variables
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import with_shell
@@ -173,7 +174,12 @@ def test_removing_a_finished_row_names_its_files_in_a_shared_directory(shell):
     ana.ok("job", "wait", job)
     write(ana, list="b\n")
     assert "have left their files" in ana.run(sweep.format("--chdir /home --rerun last")).err
-    assert "have left their files" not in ana.run(sweep.format("--chdir /home --rerun last")).err
+    write(ana, list="b\nc\n")
+    extended = ana.run(sweep.format("--chdir /home --rerun last"))
+    assert "have left their files" not in extended.err
+    shell.advance(5)
+    (run,) = shell.running(int(extended.out))
+    assert slurm_variables(run.allocation, "node", "cluster")["SLURM_ARRAY_TASK_COUNT"] == "2"
 
 
 @pytest.mark.parametrize("command", ["-- true", "job.sh"])
