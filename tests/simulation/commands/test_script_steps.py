@@ -59,7 +59,8 @@ def test_other_commands_stay_commands(shell: Shell) -> None:
     commands = ['["sh", "mpi.sh"]', '"./mpi.sh | tail"', '["./late.sh"]', '["./absent.sh"]']
     ana = start(shell, "".join(f"[jobs.s{number}]\ncommand = {text}\n" for number, text in enumerate(commands)))
     (ana.home / "project/late.sh").write_text("#!/bin/sh\ntrue\n#SBATCH -N2\n")
-    assert [stored(shell, job)[1] for job in submit(ana).values()] == [None] * len(commands)
+    scripts = [stored(shell, job)[0] for job in submit(ana).values()]
+    assert [bool(script and script.text) for script in scripts] == [False] * len(commands)
 
 
 @with_shell
