@@ -192,7 +192,9 @@ def test_map_over_futures_is_one_job_whose_tasks_wait_separately(pool: library.E
 
 
 @pytest.mark.parametrize("stops_early", [False, True])
-def test_rerun_repeats_no_finished_call(pool: library.Executor, tmp_path: Path, stops_early: bool) -> None:
+def test_rerun_repeats_no_finished_call(
+    client: library.Client, pool: library.Executor, tmp_path: Path, stops_early: bool
+) -> None:
     def call(number: int) -> int:
         with open(tmp_path / "runs", "a") as file:
             file.write(str(number))
@@ -208,7 +210,7 @@ def test_rerun_repeats_no_finished_call(pool: library.Executor, tmp_path: Path, 
     assert list(pool.attach_map(results.job.rerun(failed=True))) == [0, 0, 2]
     assert Path("runs").read_text() == ("01212" if stops_early else "0121")
     with pytest.raises(library.IncompleteResults) as incomplete:
-        results.job.download("files")
+        client.job(results.job.id, this_run=True).download("files")
     assert [path.name for path in incomplete.value.paths] == ["result"]
 
 
