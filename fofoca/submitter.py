@@ -1,6 +1,7 @@
 """Describe the submitting process to a local node, which decides where a command without an image runs."""
 
 import os
+import posixpath
 from collections.abc import Iterable, Mapping, Sequence
 from typing import Any
 lazy from fnmatch import fnmatchcase
@@ -104,18 +105,27 @@ def _absent_files(job: Mapping[str, Any], directory: str | os.PathLike[str], pro
     ]
 
 
-def _warn_about_absent_files(body: Mapping[str, Any], directory: str | os.PathLike[str], warn: Warn) -> None:
-    """Name the files that a job without an image would have found, if it did not start in a work directory."""
-    steps = body.get("jobs") or {"": {"job": body}}
+def _with_programs(body: Mapping[str, Any], directory: str | os.PathLike[str], warn: Warn) -> list[dict[str, Any]]:
+    """Return a body's jobs. One that starts in a work directory without an image also uploads its local executable.
+
+    Any other file that its command names can be an output, so that only causes a warning.
+    """
+    steps = body.get("jobs") or {"": {"job": dict(body)}}
+    jobs = []
     for name, step in steps.items():
         job = step["job"]
+        files = job.get("files", {})
         sources = (job, *(steps[needed]["job"] for needed in step.get("needs", ())))
         produced = [path for source in sources for path in source.get("files", {}).get("artifacts", ())]
-        if job.get("image") or job.get("files", {}).get("inputs") or not (produced or has_files(job)):
-            continue
-        subject = f"step {name}" if name else "the job"
-        for path in _absent_files(job, directory, produced):
-            warn(as_advice(f"{path} is not among the uploads. If {subject} reads it, upload it or add --sync"))
+        if not (job.get("image") or files.get("inputs")) and (produced or has_files(job)):
+            subject = f"step {name}" if name else "the job"
+            for path in _absent_files(job, directory, produced):
+                if "/" in job["argv"][0] and path == posixpath.normpath(job["argv"][0]):
+                    job = {**job, "files": {**files, "uploads": [*files.get("uploads", ()), path]}}
+                else:
+                    warn(as_advice(f"{path} is not among the uploads. If {subject} reads it, upload it or add --sync"))
+        jobs.append(job)
+    return jobs
 
 
 def _check_line_endings(command: Sequence[str], directory: str | os.PathLike[str]) -> None:
@@ -143,13 +153,12 @@ def with_uploads(
     sync: bool = False,
 ) -> dict[str, Any]:
     """Upload the local paths of a job or workflow, and with `sync` all of `directory`. Return the body with digests."""
-    jobs = jobs_of(body)
+    jobs = jobs_of(body) if sync else _with_programs(body, directory, warn)
     for job in jobs:
         if sync or job.get("files", {}).get("uploads"):
             _check_line_endings(job.get("argv", ()), directory)
     if sync:
         return with_jobs(body, with_directory(agents, jobs, directory, warn, progress, rerun=body.get(RERUN)))
-    _warn_about_absent_files(body, directory, warn)
     paths = dict.fromkeys(path for job in jobs for path in job.get("files", {}).get("uploads", ()))
     digests = dict(zip(paths, upload(agents, paths, progress, directory), strict=True))
     for index, job in enumerate(jobs):

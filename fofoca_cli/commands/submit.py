@@ -80,7 +80,7 @@ def submit(
     fofoca submit --image python:3.15 --sync --wait python3 analyze.py data.csv
     fofoca submit --array 0-99 --gpus 1 --time 1h --image train -- ./train
     fofoca submit job.sh ARGUMENT...
-    fofoca submit --upload fit --upload data.csv --artifact out.txt -- ./fit
+    fofoca submit --upload data.csv --artifact out.txt -- ./analyze
     fofoca submit --pip requirements.txt --upload train.py -- python3 train.py
     fofoca submit --file pipeline.toml
     fofoca submit --rerun last --each-row edited.csv -- ./train {rate}

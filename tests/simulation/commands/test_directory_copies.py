@@ -347,7 +347,7 @@ def test_advice_for_paths_outside_the_directory_works(shell: Shell) -> None:
 
 
 @with_shell
-def test_work_directory_has_only_the_uploads_whatever_the_command_is(shell: Shell) -> None:
+def test_work_directory_has_only_the_uploads_and_the_executed_file(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     ana = shell.login("ana")
     for name in ("analyze.py", "big.csv", "out"):
@@ -356,6 +356,9 @@ def test_work_directory_has_only_the_uploads_whatever_the_command_is(shell: Shel
         result = ana.run(f"fofoca submit --cpu 100m --upload big.csv --artifact out {command}")
         assert result.err.count("is not among") == result.err.count("analyze.py is not among the uploads") == 1
         assert [path.name for path in work_directory(shell, int(result.out)).iterdir()] == ["big.csv"]
+    result = ana.run("fofoca submit --cpu 100m --upload big.csv --artifact out -- ./analyze.py")
+    assert "is not among" not in result.err
+    assert sorted(path.name for path in work_directory(shell, int(result.out)).iterdir()) == ["analyze.py", "big.csv"]
     steps = '[jobs.a]\ncommand = "true"\nartifacts = "out"\n[jobs.b]\nneeds = "a"\ncommand = "python3 analyze.py out"'
     (ana.home / "flow.toml").write_text(steps)
     (warning,) = (line for line in ana.ok("submit", "--file", "flow.toml").err.splitlines() if "warning" in line)
