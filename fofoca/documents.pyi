@@ -565,6 +565,18 @@ class GatewayDocument(TypedDict):
     port: int | None
     constraints: list[str]
 
+class GpuDocument(TypedDict):
+    index: int
+    type: str
+    uuid: str
+    state: str
+    reason: str
+    utilization: float | None
+    used_memory_bytes: int | None
+    memory_bytes: int | None
+    power_watts: float | None
+    processes: int | None
+
 class GrantDocument(TypedDict):
     node: str
     cpu_milli: int
@@ -945,6 +957,7 @@ class NodeDocument(TypedDict):
     closed_for: str
     closed_by: str
     closed_unix_s: int
+    withdrawn: dict[str, int]
     orphans: dict[str, int]
     headroom: AmountsDocument | None
     peak: AmountsDocument | None
@@ -1031,6 +1044,7 @@ class PartialNodeDocument(TypedDict, total=False):
     closed_for: ReadOnly[str]
     closed_by: ReadOnly[str]
     closed_unix_s: ReadOnly[int]
+    withdrawn: ReadOnly[dict[str, int]]
     orphans: ReadOnly[dict[str, int]]
     headroom: ReadOnly[AmountsDocument | None]
     peak: ReadOnly[AmountsDocument | None]

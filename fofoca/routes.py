@@ -278,6 +278,9 @@ class _Routes(BaseApi):
     def drain_node(self, name, /, **query):
         return self.post(f"/v1/nodes/{segment(name)}/drain", {}, **query)
 
+    def list_node_gpus(self, name, /, **query):
+        return self.get(f"/v1/nodes/{segment(name)}/gpus", **query)
+
     def get_node_history(self, name, /, **query):
         return self.get(f"/v1/nodes/{segment(name)}/history", **query)
 

@@ -29,6 +29,8 @@ lazy from node.config.node_address import with_node_address
 lazy from node.containers.runtime import shutdown as runtime
 lazy from node.containers.runtime.smoke_test import try_container
 lazy from node.host.devices.device_check import check_devices
+lazy from node.host.devices.device_instances import offers_gpus
+lazy from node.host.devices.nvidia_driver import read_driver
 lazy from node.host.preflight import checks, sysctls
 lazy from node.host.preflight.checks import Finding, Severity
 lazy from node.host.preflight.firewall import check_firewall
@@ -75,9 +77,10 @@ def check(as_json: bool, everything: bool, config: Path | None) -> None:
     if settings:
         findings += check_new_defaults(settings)
         findings += _check_etcd_members(settings.ledger)
-        findings += check_devices(settings.resources.extra, find=settings.resources.cpu_milli is None)
-    else:
-        findings += check_devices({}, find=True)
+    resources = (settings or AgentConfig()).resources
+    find = resources.cpu_milli is None
+    driver = read_driver() if offers_gpus(resources.extra, find=find) else None
+    findings += check_devices(resources.extra, find=find, driver=driver)
     if as_json:
         output.print_json([asdict(finding) for finding in findings])
     else:

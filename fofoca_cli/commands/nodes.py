@@ -11,6 +11,7 @@ import click
 from fofoca.documents import (
     AmountsDocument,
     AskedDocument,
+    GpuDocument,
     MemberDocument,
     NodeDocument,
     NodeReservationDocument,
@@ -76,6 +77,7 @@ def nodes(name: str | None, watch: bool, labels: bool, overcommit: bool, wide: b
         if name:
             if listed[0]["state"] not in ("asleep", "starting"):
                 print_tasks(agents, name, width)
+            print_gpus(agents, listed[0])
         elif note := fault_tolerance_note(agents):
             click.echo(note, err=True)
 
@@ -167,6 +169,7 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     ratios = node["overcommit"]
     print(f"committed: x{ratios['cpu']:.3g} of the allocatable CPU, x{ratios['memory']:.3g} of the memory\n")
     print_overcommit([node])
+    print_gpus(agents, node)
     try:
         tasks = [task for task in agents.list_node_tasks(name).json() if not task["ended"]]
     except ApiProblem:  # The node has just failed. `print_tasks` reports that, and lists the recorded tasks.
@@ -178,6 +181,28 @@ def print_node(agents: Agents, node: NodeDocument, width: int) -> None:
     elif tasks:
         rows = [[f"{task['job']}.{task_label(task['index'])}", *usage_cells([task])] for task in tasks]
         _print_first_rows(["TASK", *head], rows, width)
+
+
+def print_gpus(agents: Agents, node: NodeDocument) -> None:
+    if node["state"] != "alive" or GPU not in {*_extra_counts(node), *node.get("withdrawn", ())}:
+        return
+    with suppress(ApiProblem):  # The node has just failed, or runs release 0.10.
+        if gpus := agents.list_node_gpus(node["name"]).json():
+            print()
+            head = ["GPU", "TYPE", "STATE", "BUSY", "MEMORY", "USED", "POWER", "PROCESSES", "NOTE"]
+            output.print_table(head, map(_gpu_row, gpus))
+
+
+def _gpu_row(gpu: GpuDocument) -> list[Any]:
+    measurements: list[tuple[float | None, Callable[[Any], str]]] = [
+        (gpu["utilization"], "{:.0%}".format),
+        (gpu["memory_bytes"], output.size),
+        (gpu["used_memory_bytes"], output.size),
+        (gpu["power_watts"], "{:.0f} W".format),
+        (gpu["processes"], str),
+    ]
+    cells = ("" if value is None else format_value(value) for value, format_value in measurements)
+    return [gpu["index"], gpu["type"], gpu["state"], *cells, gpu["reason"]]
 
 
 def _print_first_rows(head: list[str], rows: list[list[Any]], width: int) -> None:
@@ -393,6 +418,7 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
     if node.get("closed_for"):
         notes.append(f"reason: {node['closed_for']}")
     notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]
+    notes += [f"{count} {name} withdrawn" for name, count in node.get("withdrawn", {}).items() if "/" not in name]
     if node.get("suspect"):
         notes.append(f"suspect: {node['suspect']} (`fofoca events` has the error)")
     notes += [_format_reservation(reservation) for reservation in node.get("reservations") or ()]

@@ -66,7 +66,6 @@ from node.driver.usage_copies import UsageCopies
 from node.files.exchange import FileExchange
 from node.files.removals import Removals
 from node.files.store import FileStore
-from node.host.device_watch import DeviceWatch
 from node.host.mounts.secret_files import SecretFiles
 from node.images.exchange import ImageExchange
 from node.images.names import ImageNames
@@ -198,11 +197,10 @@ class Assembly:
         """
         await trio.to_thread.run_sync(convert_files, self._directory.root)
         policy = read_policy(self._config.limits, self._directory.root)
-        resources = self._config.resources
-        devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None)
+        devices = await self.containers.find_devices()
         is_upgrading = self._local_version.is_below(11)
         runtime = await self.containers.runtime(policy, devices.instances, is_upgrading=is_upgrading)
-        inventory = self.containers.inventory(runtime, devices.instances)
+        inventory = self.containers.inventory(runtime, devices.described)
         gossip = GossipService(self.gossip_settings())
         peers = Peers(self._name, body_cipher(self._name, gossip.key_ring), encoder=Encoder(self.version))
         members = Members(self._name, gossip, peers, self.api_address, HomeRegistry(self._directory.homes))
@@ -462,7 +460,7 @@ class Assembly:
             interventions=InterventionFile(self._directory.interventions),
         )
         meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)
-        nursery.start_soon(self.containers.follow_devices, base, services.devices, meter)
+        nursery.start_soon(self.containers.follow_devices, base, services.devices, meter, driver.container_changed)
         home.activity = HomeActivity(base.peers.name, base.store, machine)
         usage_copies = UsageCopies(base.store, driver)
         read_ledger = partial(read_home, self._config.ledger, self._config.cluster.name, locator=locator)

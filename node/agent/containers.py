@@ -6,14 +6,16 @@ from functools import cached_property, lru_cache, partial
 from pathlib import Path
 from typing import cast
 
+import msgspec
 import trio
 
 from node.agent import plain_processes, user_programs
 from node.agent.data_directory import DataDirectory
+from node.agent.device_changes import DeviceChanges
 from node.agent.edges import Edges
 from node.agent.isolation_gaps import GapWatch
 from node.agent.parts import BaseParts
-from node.base import logs
+from node.base import lab_hints, logs
 from node.base.affinity import daemon_cores, usable_cores
 from node.base.errors import NodeError
 from node.base.version import version
@@ -41,10 +43,11 @@ from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
 from node.host.accounts import Accounts
+from node.host.device_watch import DeviceWatch
 from node.host.devices.cores import CorePool, cores_by_memory_node
 from node.host.devices.cpu_topology import read_cores
 from node.host.devices.dedicated_cores import DedicatedCores
-from node.host.devices.device_instances import Instances, amounts, rules
+from node.host.devices.device_instances import Instances, amounts, rules, usable, withdrawn_amounts
 from node.host.devices.device_pool import DevicePool
 from node.host.inventory import (
     Inventory,
@@ -57,6 +60,7 @@ from node.host.preflight.host_view import HostView
 from node.host.public_programs import MODULES_DIRECTORY, PROGRAMS_DIRECTORY
 from node.host.user_ranges import UserRanges
 from scheduler.executor.report_size import labels_fit
+from scheduler.model.events import ContainerEvent
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
 from scheduler.model.spec.files import HOMES
 from scheduler.model.spec.health import CHECKS
@@ -127,32 +131,40 @@ class NodeContainers:
             log.warning("running plain processes; from cluster version 11, this agent will not start", why=str(error))
         return await self._edges.open_runtime("process", root, settings.cgroup_root, device_rules)
 
-    def inventory(self, runtime: Runtime, devices: Instances) -> Inventory:
+    def inventory(self, runtime: Runtime, described: Instances) -> Inventory:
         resources = self._config.resources
-        extra = {**amounts(resources.extra, devices), EXCLUSIVE_CORES: self._exclusive_cores(runtime)}
+        extra = {**amounts(resources.extra, usable(described)), EXCLUSIVE_CORES: self._exclusive_cores(runtime)}
         configured = Resources(resources.cpu_milli or 0, resources.memory_bytes or 0)
         reserve = Resources(resources.reserve_cpu_milli, resources.reserve_memory_bytes)
-        return take_inventory(configured, reserve, extra, runtime.name)
+        inventory = take_inventory(configured, reserve, extra, runtime.name)
+        return msgspec.structs.replace(inventory, withdrawn=tuple(sorted(withdrawn_amounts(described).items())))
 
-    async def follow_devices(self, base: BaseParts, grants: DeviceGrants, meter: UsageMeter) -> None:
-        """Apply changes of the host's devices until cancelled. New devices are usable before they are offered."""
+    async def find_devices(self) -> DeviceWatch:
+        resources = self._config.resources
+        is_lab_host = not self._failover_host and lab_hints.has_gpus(self._name)
+        devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None or is_lab_host)
+        await devices.start()
+        return devices
 
-        async def apply(devices: Instances) -> None:
-            inventory = self.inventory(base.runtime, devices)
-            base.runtime.allow_devices(rules(devices))
-            await grants.update(devices)
-            meter.set_inventory(inventory)
+    async def follow_devices(
+        self, base: BaseParts, grants: DeviceGrants, meter: UsageMeter, post: Callable[[ContainerEvent], None]
+    ) -> None:
+        """Apply changes of the host's devices until cancelled."""
 
-        await base.devices.run(apply)
+        def offer(described: Instances) -> None:
+            base.runtime.allow_devices(rules(usable(described)))
+            meter.set_inventory(self.inventory(base.runtime, described))
+
+        await DeviceChanges(self._name, base.devices, grants, offer, post, base.events.local.emit).run()
 
     def _exclusive_cores(self, runtime: Runtime) -> int:
         requested = self._config.limits.exclusive_cores_max
         if "cpuset" not in runtime.abilities:
             return 0
-        usable = len(usable_cores()) - 1
+        available = len(usable_cores()) - 1
         if requested is None:
-            return usable if self._config.resources.cpu_milli is None else 0
-        return min(requested, usable)
+            return available if self._config.resources.cpu_milli is None else 0
+        return min(requested, available)
 
     def memory_watch(self, base: BaseParts, limiter: Limiter) -> MemoryWatch | None:
         if base.runtime.throttler is None:
@@ -195,7 +207,9 @@ class NodeContainers:
             credentials=TaskCredentials(self.tasks_socket, mounted=has_mounts),
             grants=base.grants,
             limiter=self._limiter(base),
-            devices=DeviceGrants(DevicePool(root / "devices.json", base.devices.instances), base.runtime.features),
+            devices=DeviceGrants(
+                DevicePool(root / "devices.json", base.devices.described), base.runtime.features, base.devices.check
+            ),
             settings=settings,
             host=self._host_grants(base),
             check_owner=partial(plain_processes.check_owner, self._config, base),

@@ -11,6 +11,7 @@ from node import features
 from node.api import openapi
 from node.api.cluster import (
     events,
+    gpus,
     high_availability,
     hourly,
     joining,

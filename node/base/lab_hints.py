@@ -35,6 +35,11 @@ def shares_files() -> bool:
     return AGENT_VARIABLE in os.environ and SHARED_FILES_VARIABLE in os.environ
 
 
+def has_gpus(node: str) -> bool:
+    """Return whether this agent is the one node of a lab that offers the machine's GPUs."""
+    return AGENT_VARIABLE in os.environ and node == "n1"
+
+
 def default_image() -> str:
     """Return the default image of this agent's lab, or ""."""
     return os.environ.get(IMAGE_VARIABLE, "") if AGENT_VARIABLE in os.environ else ""

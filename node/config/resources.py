@@ -26,7 +26,7 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
         "resources are never overcommitted. A device is a path below /dev (join several with +) or a CDI name from the "
         'vendor\'s toolkit, such as "nvidia.com/gpu=0". "nvidia.com/gpu" means all devices of that kind. '
         "An optional prefix before a colon sets the device's type.",
-        unset="the GPUs described in /etc/cdi and /var/run/cdi, as `gpu`, unless resources.cpu_milli is set",
+        unset="the GPUs of the host's CDI specs or NVIDIA's driver, as `gpu`, unless resources.cpu_milli is set",
         values=rf"[0-9]{{1,12}}|{INSTANCE}( {INSTANCE})*",
         expected="counts written as strings, or devices such as /dev/fpga0, a100:/dev/nvidia0 or nvidia.com/gpu",
     )

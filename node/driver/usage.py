@@ -122,6 +122,7 @@ class UsageMeter:
         return ResourcesMeasured(
             capacity=self._inventory.capacity,
             allocatable=self._inventory.allocatable,
+            withdrawn=self._inventory.withdrawn,
             used=used,
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault=self._current_fault(),

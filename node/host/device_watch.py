@@ -1,28 +1,36 @@
 """Keeps a node's devices up to date while the agent runs.
 
 Vendors' toolkits write their CDI specs and create device files during boot, possibly after the agent has started. They
-rewrite the specs after a driver upgrade.
+rewrite the specs after a driver upgrade. A GPU can fail and recover at any time.
 """
 
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from math import inf
 from pathlib import Path
 
 import trio
 
 from node.base import logs
 from node.host.devices.cdi import SPEC_DIRECTORIES, read_kinds, spec_files
-from node.host.devices.device_instances import Instances, amounts, describe_instances, usable
+from node.host.devices.device_instances import GPU, Instances, describe_instances, offers_gpus, usable
+from node.host.devices.nvidia_driver import DriverView, NvidiaDriver
 from node.host.errors import HostError
 
 POLL_INTERVAL_S = 5.0
+WAIT_MAX_S = 5.0
+"""How long the start of the agent, or the start or exit of a task, waits for the driver."""
+LINGER_S = 15.0
+"""How long GPUs count as used after a task. A series of short tasks then shares one process that reads the driver."""
 DEVICE_DIRECTORIES = (Path("/dev"), Path("/dev/dri"), Path("/dev/nvidia-caps"))
+
+type Xids = Sequence[tuple[str, int]]
 
 log = logs.get("devices")
 
 
 class DeviceWatch:
-    """Reads the devices again whenever a CDI spec or a device directory changes, or a library appears or disappears.
+    """Reads the devices again whenever a CDI spec, a device directory, a mounted file or a GPU's state changes.
 
     `extra` and `find` are passed to `describe_instances`.
     """
@@ -31,47 +39,89 @@ class DeviceWatch:
         self._extra = extra
         self._find = find
         self._directories = directories
-        self._versions: dict[Path, tuple[int, ...]] = {}
+        self._versions: object = None
         self._missing: set[str] = set()
+        self._used_s = -inf
+        self._requested = trio.Event()
+        self._polled = trio.Event()
+        self.driver = NvidiaDriver()
         self.assignable: frozenset[str] = frozenset()
         """The numbers of all devices that the node has listed. A running job can still hold one that is withdrawn."""
-        self.instances: Instances = {}
-        self.instances = self._read_if_changed()
+        self.described: Instances = {}
+        """All devices, including the withdrawn ones."""
 
-    async def run(self, apply: Callable[[Instances], Awaitable[None]]) -> None:
-        """Call `apply` after each change, until cancelled. If it raises HostError, the next poll retries it."""
+    @property
+    def instances(self) -> Instances:
+        """The devices that the node offers."""
+        return usable(self.described)
+
+    async def start(self) -> None:
+        """Read the devices for the first time."""
+        with trio.move_on_after(WAIT_MAX_S) as waiting:
+            await self._read_driver(is_urgent=True)
+        if waiting.cancelled_caught:
+            self.driver.view = DriverView(error="the driver has not responded yet")
+        self.described = self._read_if_changed()
+
+    async def check(self) -> None:
+        """Poll now, because a task's GPUs are about to be assigned or may have failed, and wait for the result."""
+        self._used_s = trio.current_time()
+        self._requested.set()
+        with trio.move_on_after(WAIT_MAX_S):
+            await self._polled.wait()
+
+    async def run(self, apply: Callable[[Instances, Xids], Awaitable[None]], is_held: Callable[[str], bool]) -> None:
+        """Call `apply` with all devices and the GPUs' new errors after each poll, until cancelled.
+
+        If it raises HostError, the next poll retries it. `is_held` returns whether a task has a device of a resource.
+        """
         if not self._find and all(text.isdigit() for text in self._extra.values()):
+            self._polled.set()
             return
-        while True:
-            await trio.sleep(POLL_INTERVAL_S)
-            try:
-                instances = await trio.to_thread.run_sync(self._read_if_changed, abandon_on_cancel=True)
-                if instances != self.instances:
-                    await apply(instances)
-                    self.instances = instances
-                    log.info("this node's devices have changed", offered=str(amounts({}, instances)))
-            except (HostError, OSError) as error:
-                self._versions = {}
-                log.warning("cannot update this node's devices", why=str(error))
+        try:
+            while True:
+                with trio.move_on_after(POLL_INTERVAL_S):
+                    await self._requested.wait()
+                is_urgent, polled = self._requested.is_set(), self._polled
+                self._requested, self._polled = trio.Event(), trio.Event()
+                if is_held(GPU):
+                    self._used_s = trio.current_time()
+                await self._poll(apply, await self._read_driver(is_urgent=is_urgent))
+                polled.set()
+        finally:
+            self.driver.close()
+
+    async def _poll(self, apply: Callable[[Instances, Xids], Awaitable[None]], xids: Xids) -> None:
+        try:
+            described = await trio.to_thread.run_sync(self._read_if_changed, abandon_on_cancel=True)
+            await apply(described, xids)
+            self.described = described
+        except (HostError, OSError) as error:
+            self._versions = None
+            log.warning("cannot update this node's devices", why=str(error))
+
+    async def _read_driver(self, *, is_urgent: bool) -> Xids:
+        if not offers_gpus(self._extra, find=self._find):
+            return ()
+        return await self.driver.refresh(is_in_use=trio.current_time() < self._used_s + LINGER_S, is_urgent=is_urgent)
 
     def _read_if_changed(self) -> Instances:
-        versions = {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
-        mounted: set[Path] = set()
-        for instances in self.instances.values():
-            mounted.update(file.path for instance in instances for file in instance.edits.files)
+        view = self.driver.view and self.driver.view.without_usage()
+        versions = view, {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
+        mounted = {file.path for devices in self.described.values() for one in devices for file in one.edits.files}
         if (
             versions == self._versions
             and all(map(os.path.exists, mounted))
             and not any(map(os.path.exists, self._missing))
         ):
-            return self.instances
+            return self.described
         self._versions = versions
-        described = describe_instances(self._extra, read_kinds(self._directories), find=self._find)
+        described = describe_instances(self._extra, read_kinds(self._directories), find=self._find, driver=view)
         devices = [instance for instances in described.values() for instance in instances]
         self.assignable |= {file.number for device in devices for file in device.edits.devices}
-        missing = (path for device in devices for path in device.edits.missing)
+        missing = (path for device in devices for path in (*device.edits.missing, *device.edits.omitted))
         self._missing = {path for path in missing if not os.path.exists(path)}
-        return usable(described)
+        return described
 
 
 def _version(path: Path) -> tuple[int, ...]:

@@ -30,6 +30,8 @@ class Inventory(msgspec.Struct, frozen=True):
     allocatable: Resources
     labels: tuple[tuple[str, str], ...]
     """The sorted labels kernel, arch, cgroup (v1, v2, hybrid or none) and runtime."""
+    withdrawn: tuple[tuple[str, int], ...] = ()
+    """See `Report.withdrawn`."""
 
 
 @dataclass(frozen=True, slots=True)

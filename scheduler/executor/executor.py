@@ -21,6 +21,7 @@ from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.executor.capacity import NodeCapacity
 from scheduler.executor.cpu_guard import CpuGuard
 from scheduler.executor.cpu_reports import CpuReports
+from scheduler.executor.device_guard import DeviceGuard
 from scheduler.executor.disk_guard import DiskGuard
 from scheduler.executor.draining import DrainState
 from scheduler.executor.freezing import PreemptionFreezer
@@ -139,6 +140,7 @@ class Executor(Component):
         self.sleeping_sites = SleepingSites(node, self._evict, self.site_watch)
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites, self.site_watch)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
+        self.device_guard = DeviceGuard(node, self._evict)
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
         self._cpu_reports = CpuReports(node)

@@ -163,6 +163,7 @@ class NodeReporter(Component):
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
             sites=self._hooks.site_load(),
+            withdrawn=measured.withdrawn,
         )
         report = self.running_tags.add_to(report)
         if not self._capacity.exclusive:

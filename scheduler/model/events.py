@@ -354,6 +354,8 @@ class ResourcesMeasured(Event, frozen=True, gc=False):
     """The memory that tasks can still take, as in `MemoryMeasured.free_bytes`, or None if it was not measured."""
     tasks_total: Resources | None = None
     """The usage of all tasks together in the period of `tasks`, including tasks that were too short to be listed."""
+    withdrawn: tuple[tuple[str, int], ...] = ()
+    """See `Report.withdrawn`."""
 
 
 class MemoryMeasured(Event, frozen=True, gc=False):
@@ -420,6 +422,14 @@ class ContainerCondition(ContainerEvent, frozen=True, gc=False):
 
     id: AllocationId
     condition: Condition
+
+
+class DeviceError(ContainerEvent, frozen=True, gc=False):
+    """A device of a container reported an error. If the error is fatal, the device has failed."""
+
+    id: AllocationId
+    text: str
+    is_fatal: bool
 
 
 class ContainerEnded(ContainerEvent, frozen=True, gc=False):

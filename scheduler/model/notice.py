@@ -34,6 +34,7 @@ class NoticeKind(enum.StrEnum):
     TASK_PROCESS_LIMIT = "task.process-limit"  # It could not start a process or thread.
     TASK_OOM = "task.out-of-memory"  # The kernel killed one of its processes.
     TASK_NO_CHECKPOINT = "task.no-checkpoint"  # Its artifacts were no complete save.
+    TASK_DEVICE_ERROR = "task.device-error"  # Its GPU reported an error.
     TASK_RESTARTED = "task.restarted"  # Exited, and will be retried.
     TASK_MOVED = "task.moved"  # Evicted, and will be retried.
     TASK_LOST = "task.lost"  # Its node failed, and it will be retried.
@@ -52,6 +53,9 @@ class NoticeKind(enum.StrEnum):
     POWER_FAILED = "power.failed"
     NODE_UNFIT = "node.unfit"  # A fault prevents the node from working.
     NODE_FIT = "node.fit"
+    DEVICE_WITHDRAWN = "device.withdrawn"
+    DEVICE_RETURNED = "device.returned"
+    DEVICE_ERROR = "device.error"  # A GPU without a task reported an error.
     ETCD_CHANGED = "etcd.changed"  # A member of the managed etcd was added, removed or moved.
     ETCD_BROKEN = "etcd.broken"  # A member cannot run, or etcd is nearly full.
     SERVICE_CHANGED = "service.changed"  # A new version or instance count was requested.

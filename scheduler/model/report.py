@@ -135,6 +135,8 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     all_runs: str = ""
     """All tags, if `runs` omits some. Only direct messages have space for them, and gossip has not."""
     sites: SiteLoad | None = None
+    withdrawn: tuple[tuple[str, int], ...] = ()
+    """The devices that are not allocatable until they have recovered, as in `Resources.extra`."""
 
     @property
     def lacks_tags(self) -> bool:
@@ -179,15 +181,18 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     def largest(self) -> Resources:
         """The largest request that the node could admit if it were empty.
 
-        A learned overcommit ratio is ignored, because it depends on the tasks that are running.
+        A learned overcommit ratio is ignored, because it depends on the tasks that are running. Withdrawn devices are
+        included, so that jobs wait for them.
         """
-        if self.outlook is None or not (self.outlook.learns_cpu or self.outlook.learns_memory):
-            return self.permitted
         permitted = self.permitted
+        if self.withdrawn:
+            permitted += Resources(extra=self.withdrawn)
+        if self.outlook is None or not (self.outlook.learns_cpu or self.outlook.learns_memory):
+            return permitted
         allocatable = self.allocatable
         cpu_milli = allocatable.cpu_milli if self.outlook.learns_cpu else permitted.cpu_milli
         memory_bytes = allocatable.memory_bytes if self.outlook.learns_memory else permitted.memory_bytes
-        return Resources(cpu_milli, memory_bytes, allocatable.extra)
+        return Resources(cpu_milli, memory_bytes, permitted.extra)
 
     @property
     def free(self) -> Resources:

@@ -19,7 +19,7 @@ from node.containers.runtime.factory import lxc_problems
 from node.containers.runtime.lxc.runtime import LxcRuntime
 from node.containers.runtime.spec import ContainerSpec
 from node.host.devices.cdi import read_kinds
-from node.host.devices.device_instances import DevicesUnavailable, read_instances, rules
+from node.host.devices.device_instances import DevicesUnavailable, describe_instances, rules, usable
 from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
 
@@ -80,7 +80,7 @@ async def host(
     (public_folder / "libtest.so.1").symlink_to(library.name)
     cdi_directory.mkdir()
     (cdi_directory / "test.yaml").write_text(CDI_SPEC.format(one=gpus[0], two=gpus[1], library=library))
-    instances = read_instances({"gpu": "a100:fofoca.test/gpu"}, read_kinds([cdi_directory]), find=False)
+    instances = usable(describe_instances({"gpu": "a100:fofoca.test/gpu"}, read_kinds([cdi_directory]), find=False))
     root = Path(tempfile.mkdtemp(prefix="fofoca-lxc."))
     root.chmod(0o711)
     initial = instances if request.param == "at startup" else {}
@@ -168,7 +168,7 @@ async def test_gpu_job_loads_its_driver_from_the_cache_and_can_use_numa_and_mps(
     ]
     gpu = {"name": "0", "containerEdits": {"deviceNodes": [{"path": str(gpus[0])}], "mounts": mounts}}
     (public_folder / "gpu.json").write_text(json.dumps({"kind": "fofoca.test/gpu", "devices": [gpu]}))
-    await host.grants.update(read_instances({}, read_kinds([public_folder]), find=True))
+    await host.grants.update(usable(describe_instances({}, read_kinds([public_folder]), find=True)))
     argv = ("sh", "-c", "cat /etc/ld.so.conf.d/* | head -1; LD_LIBRARY_PATH=/opt /probe")
     spec = ContainerSpec(name="1.0.1", argv=argv, rootfs=image, bases=(busybox_image,), user_base=300_000)
     granted = await host.grants.add(spec, Resources(100, 32 << 20, (("gpu", 1),)))

@@ -29,7 +29,7 @@ from node.files.layers import LayerCache
 from node.files.store import FileStore
 from node.host.accounts import Accounts
 from node.host.devices.cores import CorePool
-from node.host.devices.device_instances import read_instances
+from node.host.devices.device_instances import describe_instances, usable
 from node.host.devices.device_pool import DevicePool
 from node.host.mounts.secret_files import SecretFiles
 from node.host.user_ranges import UserRanges
@@ -49,7 +49,7 @@ from tests.node.host.folders import import_folder
 from tests.node.shell import SPEC, Wire
 
 ALLOCATION_ID = AllocationId(1001, 0, 1)
-DEVICES = read_instances({"gpu": "nvidia.com/gpu=0 /dev/zero /dev/full"}, {}, find=False)
+DEVICES = usable(describe_instances({"gpu": "nvidia.com/gpu=0 /dev/zero /dev/full"}, {}, find=False))
 
 
 async def no_script(home: str, job: int) -> str:

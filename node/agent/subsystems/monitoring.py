@@ -5,10 +5,12 @@ from functools import partial
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.subsystems.wiring import Wiring
 from node.base.supervision import start_supervised
+from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.driver.hourly_usage import HourlyUsage
 from node.driver.load_history import LoadHistory
 from node.driver.task_history import TaskHistory
 from node.driver.timings import Measures, MeasureSource
+from node.host.device_watch import DeviceWatch
 
 
 def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
@@ -19,6 +21,8 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     parts.sites.metrics.on_site_request = parts.hourly_usage.on_request
     wiring.api.add(HourlyUsage, parts.hourly_usage)
     wiring.api.add(TaskHistory, parts.meter.history)
+    wiring.api.add(DeviceWatch, base.devices)
+    wiring.api.add(DeviceGrants, parts.runner.devices)
     wiring.api.add(MeasureSource, MeasureSource(partial(_measures, base, parts)))
 
 

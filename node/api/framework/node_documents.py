@@ -234,6 +234,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         suspect=_describe_failing(*report.failing) if report.failing else "",
         closed_by=closed_by,
         closed_unix_s=closed_unix_s,
+        withdrawn=dict(report.withdrawn),
         orphans=dict(report.orphans),
         reservations=facts.reservations,
         partitions=sorted(partitions) or msgspec.UNSET,

@@ -47,6 +47,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
     - `closed_for`: the operator's reason for cordoning or draining the node.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
+    - `withdrawn`: the number of devices that are not allocatable until they have recovered, by resource.
     - `orphans`: the number of running tasks whose home node has lost their record, by home node.
     - `headroom`: the CPU and memory that new tasks can really use. It is negative if a shortage is expected.
     - `peak`: the predicted worst-case combined usage of its tasks, or null if the node does not report it.
@@ -79,6 +80,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     closed_for: str = ""
     closed_by: str = ""
     closed_unix_s: int = 0
+    withdrawn: dict[str, int] = {}
     orphans: dict[str, int] = {}
     headroom: Amounts | None = None
     peak: Amounts | None = None

@@ -91,6 +91,7 @@ class _LiveContainer:
 class AllocationRunner:
     def __init__(self, services: RunnerServices, post: Callable[[ContainerEvent], None], nursery: trio.Nursery) -> None:
         self._services = services
+        self.devices = services.devices
         self._nursery = nursery
         self._starting = trio.CapacityLimiter(STARTS_AT_ONCE_MAX)
         self._post = post
@@ -329,6 +330,7 @@ class AllocationRunner:
         await live.committed.wait()
         if not outcome.success and live.stop_grace_s is None:
             outcome = with_last_lines(outcome, self._last_lines(str(id)))
+            await self._services.devices.check_after_failure(str(id))
         live.watching.cancel()
         hooks = self._services.hooks
         if live.needs_epilog and hooks is not None and hooks.apply_to(live.allocation.spec):

@@ -15,14 +15,14 @@ import msgspec
 lazy import yaml
 
 from node.base import logs
-from node.host.devices.device_files import identifying, is_slice, whole_device
+from node.host.devices.device_files import identifying, is_slice, named, whole_device
 from scheduler.text_encoding import decode_text, parse_json
 
 SPEC_DIRECTORIES = (Path("/etc/cdi"), Path("/var/run/cdi"))
 """The directories that hold CDI files. The second takes precedence, because it is regenerated at every boot."""
 SUFFIXES = (".json", ".yaml", ".yml")
 FILE_BYTES_MAX = 4 << 20
-KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_-]{0,62}"
+KIND = r"[A-Za-z][A-Za-z0-9.-]{0,62}/[A-Za-z][A-Za-z0-9_.-]{0,62}"
 DEVICE = r"[A-Za-z0-9][A-Za-z0-9_.:-]{0,62}"
 COVERED_HOOKS = frozenset({"update-ldcache", "chmod", "disable-device-node-modification"})
 """Hooks with an equivalent. The runtime extends the library cache, and devices are open to all users of the container,
@@ -31,7 +31,10 @@ ALL_DEVICES = "all"
 SYMLINK_HOOK = "create-symlinks"
 OPTIONAL_DEVICES = ("/dev/nvidia-modeset", "/dev/nvidia-uvm-tools")
 """Device files that only displays and profilers use. Compute nodes often lack them."""
-UNSUPPORTED_EDITS = ("intelRdt", "netDevices")
+OPTIONAL_LIBRARY = r"lib(?!nvidia-(ml|ptxjitcompiler|nvvm|gpucomp)\.)\w*nv.*"
+"""NVIDIA's libraries for graphics and video, which CUDA does not need. Some have their own release cycles."""
+KNOWN_EDITS = frozenset({"env", "deviceNodes", "hooks", "mounts", "additionalGids"})
+"""The last has an equivalent, because devices are open to all users of the container."""
 
 log = logs.get("devices")
 
@@ -74,6 +77,8 @@ class Edits(msgspec.Struct, frozen=True):
     env: tuple[tuple[str, str], ...] = ()
     missing: tuple[str, ...] = ()
     """The device files and libraries that the device needs and the host lacks."""
+    omitted: tuple[str, ...] = ()
+    """All files that would be mounted if the host had them."""
 
     @property
     def device_paths(self) -> frozenset[str]:
@@ -87,6 +92,7 @@ class Edits(msgspec.Struct, frozen=True):
             tuple(dict.fromkeys((*self.files, *other.files))),
             tuple({**dict(self.env), **dict(other.env)}.items()),
             tuple(dict.fromkeys((*self.missing, *other.missing))),
+            tuple(dict.fromkeys((*self.omitted, *other.omitted))),
         )
 
 
@@ -217,18 +223,20 @@ def _edits(table: Mapping[str, Any], common: Sequence[HostFile], skipped: set[st
     variables = (variable.partition("=") for variable in table.get("env") or ())
     files = tuple(_files(table.get("mounts") or (), skipped))
     links = dict(_requested_links(table.get("hooks") or (), skipped))
-    skipped.update(f"{key} is not supported" for key in UNSUPPORTED_EDITS if table.get(key))
+    skipped.update(f"{key} is not supported" for key in table.keys() - KNOWN_EDITS if table[key])
     nodes = {
         devicenode.get("hostPath") or devicenode["path"]: _device(devicenode)
         for devicenode in table.get("deviceNodes") or ()
     }
-    libraries = (mount["hostPath"] for mount in table.get("mounts") or () if is_library(mount["hostPath"]))
+    omitted = tuple(mount["hostPath"] for mount in table.get("mounts") or () if not os.path.exists(mount["hostPath"]))
+    libraries = (path for path in omitted if is_library(path) and not named(OPTIONAL_LIBRARY, [path]))
     missing = [path for path, device in nodes.items() if device is None and path not in OPTIONAL_DEVICES]
     return Edits(
         tuple(filter(None, nodes.values())),
         (*files, *_linked_files(links, (*common, *files), skipped)),
         tuple((name, value) for name, _, value in variables),
-        (*missing, *(library for library in libraries if not os.path.exists(library))),
+        (*missing, *libraries),
+        omitted,
     )
 
 

@@ -13,8 +13,9 @@ import msgspec
 
 from node.base import logs
 from node.host.devices.cdi import DEVICE, KIND, DeviceKind, Edits, device_file
-from node.host.devices.device_files import DRM, identifying, is_slice, named, overlap, whole_device
+from node.host.devices.device_files import DRM, NVIDIA_GPU, identifying, is_slice, named, overlap, whole_device
 from node.host.devices.gpu_facts import gpu_facts
+from node.host.devices.nvidia_driver import DriverView
 from node.host.errors import HostError
 
 GPU = "gpu"
@@ -75,6 +76,11 @@ class DeviceInstance(msgspec.Struct, frozen=True):
     vendor: str = ""
     duplicate_of: str = ""
     """The source of an earlier entry for the same device."""
+    fault: str = ""
+    has_failed: bool = False
+    """See `GpuFacts` for both fields."""
+    needs_host_software: bool = False
+    """Whether only the driver lists the GPU, so that no CDI spec names the libraries that an image needs."""
 
     @property
     def identity(self) -> DeviceIdentity:
@@ -88,6 +94,8 @@ class DeviceInstance(msgspec.Struct, frozen=True):
         """The reason why the device is not offered, or "" if it is."""
         if self.duplicate_of:
             return f"already offered as {self.duplicate_of}"
+        if self.fault:
+            return self.fault
         missing = self.edits.missing
         more = f" and {len(missing) - 1} more" if len(missing) > 1 else ""
         return f"missing {missing[0]}{more}" if missing else ""
@@ -97,41 +105,49 @@ Instances = Mapping[str, Sequence[DeviceInstance]]
 """The devices of each resource, by resource name."""
 
 
-def read_instances(
-    extra: Mapping[str, str], kinds: Mapping[str, DeviceKind], *, find: bool
-) -> dict[str, list[DeviceInstance]]:
-    """Return the usable devices of each resource that has any. The arguments are those of `describe_instances`."""
-    return usable(describe_instances(extra, kinds, find=find))
-
-
 def usable(described: Instances) -> dict[str, list[DeviceInstance]]:
-    """Return the devices that have all their files, and log the others.
+    """Return the devices that are not withdrawn, for each resource that has any.
 
     A program that finds no driver may fall back to the CPU, so its job would succeed slowly instead of failing.
     """
-    offered: dict[str, list[DeviceInstance]] = {}
-    for name, instances in described.items():
-        for instance in instances:
-            if instance.withdrawal_reason:
-                log.warning(
-                    "a device is withdrawn", resource=name, device=instance.source, why=instance.withdrawal_reason
-                )
-            else:
-                offered.setdefault(name, []).append(instance)
-    return offered
+    offered = {name: [one for one in devices if not one.withdrawal_reason] for name, devices in described.items()}
+    return {name: devices for name, devices in offered.items() if devices}
 
 
-def describe_instances(extra: Mapping[str, str], kinds: Mapping[str, DeviceKind], *, find: bool) -> Instances:
-    """Return the devices of each resource, including those with missing files.
+def distinct(devices: Sequence[DeviceInstance]) -> list[DeviceInstance]:
+    """Return one entry for each device, whether it is offered or withdrawn."""
+    entries: list[DeviceInstance] = []
+    for device in sorted(devices, key=lambda device: bool(device.withdrawal_reason)):
+        if not any(entry.identity.overlaps(device.identity) for entry in entries):
+            entries.append(device)
+    return entries
 
-    If `find` is true and `extra` does not configure `gpu`, the GPUs in the host's CDI files are added.
+
+def offers_gpus(extra: Mapping[str, str], *, find: bool) -> bool:
+    """Return whether a node with these arguments of `describe_instances` can have GPUs that are devices."""
+    return not extra[GPU].isdigit() if GPU in extra else find
+
+
+def describe_instances(
+    extra: Mapping[str, str], kinds: Mapping[str, DeviceKind], *, find: bool, driver: DriverView | None = None
+) -> Instances:
+    """Return the devices of each resource, including the withdrawn ones.
+
+    If `find` is true and `extra` does not configure `gpu`, the host's GPUs are added.
     """
     by_name = {}
     for name, text in extra.items():
         if not text.isdigit():
-            by_name[name] = [instance for entry in text.split() for instance in _instances(name, entry, kinds)]
+            by_name[name] = [one for entry in text.split() for one in _instances(name, entry, kinds, driver)]
     if find and GPU not in extra:
-        by_name[GPU] = [instance for kind in _gpus(kinds) for instance in _instances(GPU, kind, kinds)]
+        by_name[GPU] = [gpu for kind in _gpus(kinds) for gpu in _instances(GPU, kind, kinds, driver)]
+        # An operator may have removed a GPU from the spec on purpose.
+        if driver is not None and not any(named(NVIDIA_GPU, gpu.files) for gpu in by_name[GPU]):
+            by_name[GPU] += [
+                msgspec.structs.replace(gpu, needs_host_software=True)
+                for minor in driver.gpus
+                for gpu in _instances(GPU, f"/dev/nvidia{minor}", {}, driver)
+            ]
     return {name: _mark_duplicates(_numbered(devices)) for name, devices in by_name.items()}
 
 
@@ -184,7 +200,9 @@ def _gpus(kinds: Mapping[str, DeviceKind]) -> list[str]:
     return sorted(chosen)
 
 
-def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterable[DeviceInstance]:
+def _instances(
+    name: str, entry: str, kinds: Mapping[str, DeviceKind], driver: DriverView | None
+) -> Iterable[DeviceInstance]:
     match = _ENTRY.fullmatch(entry)
     assert match is not None
     type = match[1] or ""
@@ -192,7 +210,7 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
     if source.startswith("/"):
         paths = source.split("+")
         edits, cdi_names = _describe_paths(paths, kinds)
-        yield _completed(name, DeviceInstance(source, type, edits, identifying(paths)), cdi_names)
+        yield _completed(name, DeviceInstance(source, type, edits, identifying(paths)), cdi_names, driver)
         return
     kind_name, equals, device = source.partition("=")
     kind = kinds.get(kind_name)
@@ -210,14 +228,16 @@ def _instances(name: str, entry: str, kinds: Mapping[str, DeviceKind]) -> Iterab
             f"{kind_name}={device_name}", type, kind.edits_of(device_name), kind.files[device_name]
         )
         aliases = kind.names_of(device_name) if instance.files else [device_name]
-        yield _completed(name, instance, aliases)
+        yield _completed(name, instance, aliases, driver)
 
 
-def _completed(resource: str, device: DeviceInstance, cdi_names: Sequence[str]) -> DeviceInstance:
+def _completed(
+    resource: str, device: DeviceInstance, cdi_names: Sequence[str], driver: DriverView | None
+) -> DeviceInstance:
     """Return a GPU with its properties and all files that it needs. Other devices are returned unchanged."""
     if resource != GPU:
         return device
-    facts = gpu_facts(device.source, cdi_names, device.files, device.edits.device_paths)
+    facts = gpu_facts(device.source, cdi_names, device.files, device.edits.device_paths, driver)
     return msgspec.structs.replace(
         device,
         type=device.type or facts.type,
@@ -225,6 +245,8 @@ def _completed(resource: str, device: DeviceInstance, cdi_names: Sequence[str]) 
         index=UNNUMBERED if facts.index is None else facts.index,
         uuid=facts.uuid,
         vendor=facts.vendor,
+        fault=facts.fault,
+        has_failed=facts.has_failed,
     )
 
 
@@ -287,6 +309,12 @@ def amounts(extra: Mapping[str, str], instances: Instances) -> dict[str, int]:
         counts.update(name for _ in devices)
         counts.update(f"{name}/{instance.type}" for instance in devices if instance.type)
     return dict(counts)
+
+
+def withdrawn_amounts(described: Instances) -> dict[str, int]:
+    """Return the `amounts` of the withdrawn devices."""
+    withdrawn = {name: [one for one in distinct(listed) if one.withdrawal_reason] for name, listed in described.items()}
+    return amounts({}, withdrawn)
 
 
 def rules(instances: Instances) -> list[str]:

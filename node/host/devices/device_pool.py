@@ -29,7 +29,7 @@ class DevicePool:
     """Tracks which devices are assigned to each container."""
 
     def __init__(self, path: Path, instances: Instances) -> None:
-        """Load the assignments. Raises HostError if the file cannot be read."""
+        """Load the assignments. `instances` may be withdrawn. Raises HostError if the file cannot be read."""
         self.instances = instances
         self._path = path
         self._owned: Assignments = {}
@@ -98,28 +98,37 @@ class DevicePool:
     def holders(self) -> tuple[str, ...]:
         return tuple(self._owned)
 
+    def held(self, name: str) -> list[tuple[str, DeviceIdentity]]:
+        """Return each assigned device of a resource with its container."""
+        return [(holder, identity) for holder, devices in self._owned.items() for identity in devices.get(name, ())]
+
     def indexes_of(self, holder: str, name: str) -> list[int]:
         """Return the current host indexes of a container's devices of one resource.
 
-        A device that is no longer offered is omitted, because its index may now belong to another device.
+        A device that is no longer listed is omitted, because its index may now belong to another device.
         """
         matches = (self._find(name, identity) for identity in self._owned.get(holder, {}).get(name, ()))
         return [device.index for device in matches if device is not None]
 
     def _find(self, name: str, identity: DeviceIdentity) -> DeviceInstance | None:
         matches = [device for device in self.instances.get(name, ()) if identity.is_same(device.identity)]
-        return max(matches, key=lambda device: device.files == identity.files, default=None)
+        return max(
+            matches, key=lambda device: (not device.withdrawal_reason, device.files == identity.files), default=None
+        )
 
     def _get(self, name: str, identity: DeviceIdentity) -> DeviceInstance:
         instance = self._find(name, identity)
         if instance is None:
             device = identity.uuid or identity.source
             raise HostError(f"Device {device} is no longer configured on this node ({name} in resources.extra).")
+        if instance.withdrawal_reason:
+            raise DevicesUnavailable(f"Cannot use {name} {instance.index}: {instance.withdrawal_reason}.")
         return instance
 
     def _choose(self, name: str, requested: Mapping[str, int]) -> list[DeviceIdentity]:
-        taken = [identity for devices in self._owned.values() for identity in devices.get(name, ())]
-        free = [device for device in self.instances[name] if not any(map(device.identity.overlaps, taken))]
+        taken = [identity for _, identity in self.held(name)]
+        offered = (device for device in self.instances[name] if not device.withdrawal_reason)
+        free = [device for device in offered if not any(map(device.identity.overlaps, taken))]
         chosen: list[DeviceInstance] = []
         for resource, count in requested.items():
             if resource.startswith(f"{name}/"):

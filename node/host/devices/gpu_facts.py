@@ -1,6 +1,6 @@
-"""Determine a GPU's UUID, host index, vendor and type from its CDI names and from its kernel driver.
+"""Determine a GPU's UUID, host index, vendor and type from its CDI names and from its driver.
 
-This module reads only /proc and /sys. It opens no device and runs no vendor's program.
+NVIDIA's facts come from `nvidia_driver.py`, and other vendors' from /sys. This module opens no device.
 """
 
 import os
@@ -9,18 +9,20 @@ from collections.abc import Iterable, Sequence
 from pathlib import Path
 
 import msgspec
+from msgspec.structs import replace
 
 from node.host.devices.device_files import DRM, NVIDIA_GPU, is_slice, named
+from node.host.devices.nvidia_driver import UNLISTED, DriverView
 
 NVIDIA = "nvidia"
 AMD = "amd"
 INTEL = "intel"
 PCI_VENDORS = {"0x10de": NVIDIA, "0x1002": AMD, "0x8086": INTEL}
-NVIDIA_GPUS = Path("/proc/driver/nvidia/gpus")
 DRM_DEVICES = Path("/sys/class/drm")
 UUID = r"(GPU|MIG)-[\w-]+"
 SLICE_TYPE = "mig"
-"""The type of all MIG slices. Only NVIDIA's library reports a slice's size."""
+"""The type of all MIG slices."""
+DIVIDED = "it is divided with MIG, and no CDI spec lists its slices"
 TYPE_CHARS_MAX = 31
 _BRANDS = re.compile(r"\b(nvidia|tesla|geforce|quadro|amd|radeon|instinct|unknown)\b")
 _MODEL_NUMBER = re.compile(r"\b((rtx|rtx pro|gtx|gt|rx) \d+|[a-z]+\d\w*)( (ti|super|ada|xtx?)\b)*")
@@ -34,18 +36,24 @@ class GpuFacts(msgspec.Struct, frozen=True):
     """The number that the vendor's tools use on the host. It can differ from the number of the device file."""
     vendor: str = ""
     type: str = ""
+    fault: str = ""
+    """The reason from its driver why the GPU cannot be offered."""
+    has_failed: bool = False
+    """Whether that fault also affects running programs."""
 
 
-def gpu_facts(source: str, names: Sequence[str], files: frozenset[str], all_files: Iterable[str]) -> GpuFacts:
+def gpu_facts(
+    source: str, names: Sequence[str], files: frozenset[str], all_files: Iterable[str], nvidia: DriverView | None
+) -> GpuFacts:
     """Return the properties of a GPU, given its CDI names, its identifying files and all of its files."""
-    driver = _nvidia_facts(files) or _drm_facts(files, all_files)
+    driver = _nvidia_facts(files, nvidia) or _drm_facts(files, all_files)
     vendor = driver.vendor or next((vendor for vendor in PCI_VENDORS.values() if vendor in source), "")
     uuid = next((name for name in names if re.fullmatch(UUID, name)), "")
     if is_slice(files):
-        return GpuFacts(uuid, index=None, vendor=vendor, type=SLICE_TYPE)
+        return replace(driver, uuid=uuid, index=None, vendor=vendor, type=SLICE_TYPE)
     matches = (re.fullmatch(r"(?:gpu)?([0-9]{1,6})", name) for name in names)
     indexes = (int(match[1]) for match in matches if match)
-    return GpuFacts(driver.uuid or uuid, next(indexes, driver.index), vendor, driver.type)
+    return replace(driver, uuid=driver.uuid or uuid, index=next(indexes, driver.index), vendor=vendor)
 
 
 def type_of_model(model: str) -> str:
@@ -56,21 +64,19 @@ def type_of_model(model: str) -> str:
     return re.sub(r"[^a-z0-9]", "", name)[:TYPE_CHARS_MAX]
 
 
-def _nvidia_facts(files: frozenset[str]) -> GpuFacts | None:
+def _nvidia_facts(files: frozenset[str], driver: DriverView | None) -> GpuFacts | None:
     gpus = named(NVIDIA_GPU, files)
     if not gpus:
         return None
-    minor = os.path.basename(min(gpus)).removeprefix(NVIDIA)
-    # The directories are named by PCI address, which is also the order of nvidia-smi.
-    for index, path in enumerate(sorted(NVIDIA_GPUS.glob("*/information"))):
-        lines = (line.partition(":") for line in _read(path).splitlines())
-        fields = {name: value.strip() for name, _, value in lines}
-        if fields.get("Device Minor") == minor:
-            uuid = fields.get("GPU UUID", "")
-            if not re.fullmatch(UUID, uuid):  # An uninitialized GPU has question marks there.
-                uuid = ""
-            return GpuFacts(uuid, index, NVIDIA, type_of_model(fields.get("Model", "")))
-    return GpuFacts(index=int(minor), vendor=NVIDIA)
+    minor = int(os.path.basename(min(gpus)).removeprefix(NVIDIA))
+    if driver is None:
+        return GpuFacts(index=minor, vendor=NVIDIA)
+    gpu = driver.gpus.get(minor)
+    if gpu is None:
+        return GpuFacts(vendor=NVIDIA, fault=driver.error or UNLISTED, has_failed=not driver.error)
+    fault = gpu.failure or driver.error or (DIVIDED if gpu.has_mig and not is_slice(files) else "")
+    index = list(driver.gpus).index(minor)
+    return GpuFacts(gpu.uuid, index, NVIDIA, type_of_model(gpu.model), fault, has_failed=bool(gpu.failure))
 
 
 def _drm_facts(files: frozenset[str], all_files: Iterable[str]) -> GpuFacts:

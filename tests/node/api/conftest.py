@@ -30,6 +30,7 @@ from node.api.framework.providers import Providers
 from node.api.framework.server import ListenConfig
 from node.api.framework.services import AdmissionRules, RequestLimits, Services
 from node.base.errors import NoAgent, NotFound, UnknownImage
+from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.allocations.sessions.exec_sessions import ExecSessions
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import TimeMark
@@ -51,6 +52,7 @@ from node.features.console.login_codes import LoginCodes
 from node.features.ingress.directory import IngressDirectory
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.sites.directory import SiteDirectory
+from node.host.device_watch import DeviceWatch
 from node.images.build import BuildRequest
 from node.images.errors import ImageError
 from node.images.eviction import UnusedImage
@@ -542,6 +544,8 @@ def _idle_components() -> dict[type, Any]:
             ]
         ),
         **dict.fromkeys([ExecSessions, HourlyUsage, SharedRegistries, StoredSecrets, VolumeTransfers], object()),
+        DeviceWatch: DeviceWatch({}, find=False),
+        DeviceGrants: object(),
         Backups: Backups(),
         Catalogue: Catalogue(),
         LoadHistory: FakeLoad(),

@@ -46,6 +46,7 @@ async def test_node_list_has_all_fields(cluster):
         "closed_by": "",
         "closed_unix_s": 0,
         "trouble": "",
+        "withdrawn": {},
         "orphans": {},
         "headroom": {"cpu_milli": 1500, "memory_bytes": 1 << 30},
         "peak": None,

@@ -14,7 +14,7 @@ from node.host.cgroups.devices import merge_rules
 from node.host.device_watch import DeviceWatch
 from node.host.devices.cdi import Device, read_kinds
 from node.host.devices.device_check import check_devices
-from node.host.devices.device_instances import Instances, amounts, read_instances, rules
+from node.host.devices.device_instances import Instances, amounts, describe_instances, rules, usable
 from node.host.devices.device_pool import DevicePool
 from node.host.errors import HostError
 
@@ -80,7 +80,7 @@ def test_libraries_are_also_mounted_under_their_link_names(described: Path) -> N
 
 def test_outdated_spec_that_another_overrides_has_no_effect(described: Path, tmp_path: Path) -> None:
     (tmp_path / "nvidia.yaml").write_text(NVIDIA.format(lib="/removed/driver"))
-    gpus = read_instances({}, read_kinds([tmp_path, described]), find=True)["gpu"]
+    gpus = usable(describe_instances({}, read_kinds([tmp_path, described]), find=True))["gpu"]
     assert [gpu.edits.missing for gpu in gpus] == [(), ()]
 
 
@@ -98,15 +98,15 @@ def test_malformed_cdi_spec_is_skipped(described: Path) -> None:
 
 def test_gpus_are_discovered_unless_configured_explicitly(described: Path) -> None:
     kinds = read_kinds([described])
-    assert amounts({}, read_instances({}, kinds, find=True)) == {"gpu": 2}
-    assert amounts({}, read_instances({}, kinds, find=False)) == {}
-    assert amounts({"gpu": "0"}, read_instances({"gpu": "0"}, kinds, find=True)) == {}
+    assert amounts({}, usable(describe_instances({}, kinds, find=True))) == {"gpu": 2}
+    assert amounts({}, usable(describe_instances({}, kinds, find=False))) == {}
+    assert amounts({"gpu": "0"}, usable(describe_instances({"gpu": "0"}, kinds, find=True))) == {}
     named = {
         "gpu": "a100:nvidia.com/gpu=0 t4:nvidia.com/gpu=1 nvidia.com/gpu=7",
         "fpga": "/dev/null+/dev/zero",
         "x": "3",
     }
-    instances = read_instances(named, kinds, find=True)
+    instances = usable(describe_instances(named, kinds, find=True))
     assert amounts(named, instances) == {"gpu": 2, "gpu/a100": 1, "gpu/t4": 1, "fpga": 1, "x": 3}
     assert rules(instances) == ["c 1:3 rw", "c 1:3 rwm", "c 1:5 rw", "c 1:7 rw"]
 
@@ -120,16 +120,17 @@ def test_gpu_with_missing_file_is_withdrawn_with_reason(
 ) -> None:
     spec = described / "nvidia.yaml"
     spec.write_text(spec.read_text().replace(listed, missing))
-    gpus = read_instances({}, read_kinds([described]), find=True).get("gpu", [])
+    gpus = usable(describe_instances({}, read_kinds([described]), find=True)).get("gpu", [])
     assert [gpu.source.partition("=")[2] for gpu in gpus] == offered
     findings = list(check_devices({}, find=True, directories=[described], root=described))
     assert len(findings) == 2 - len(offered)
     assert all(finding.found.endswith(missing.rstrip(",")) for finding in findings)
 
 
-def test_gpu_that_is_withdrawn_at_startup_is_withheld_from_jobs(described: Path) -> None:
+async def test_gpu_that_is_withdrawn_at_startup_is_withheld_from_jobs(described: Path) -> None:
     (described.with_name("lib") / "libcuda.so.535.1").unlink()
     watch = DeviceWatch({}, find=True, directories=[described])
+    await watch.start()
     assert watch.instances == {}
     assert "c 1:7" in watch.assignable
 
@@ -152,14 +153,14 @@ def test_node_check_reports_unlisted_gpus(tmp_path: Path, files: str, listed: st
 
 def test_gpu_configured_by_path_gets_its_driver(described: Path) -> None:
     kinds = read_kinds([described])
-    (gpu,) = read_instances({"gpu": "a100:/dev/full"}, kinds, find=True)["gpu"]
+    (gpu,) = usable(describe_instances({"gpu": "a100:/dev/full"}, kinds, find=True))["gpu"]
     assert (gpu.type, gpu.edits) == ("a100", kinds["nvidia.com/gpu"].edits_of("1"))
 
 
 def test_gpu_configured_by_path_gets_no_other_gpu(tmp_path: Path) -> None:
     together = {"name": "all", "containerEdits": {"deviceNodes": [{"path": "/dev/zero"}, {"path": "/dev/full"}]}}
     (tmp_path / "all.json").write_text(json.dumps({"kind": "nvidia.com/gpu", "devices": [together]}))
-    assert rules(read_instances({"gpu": "/dev/full"}, read_kinds([tmp_path]), find=True)) == ["c 1:7 rw"]
+    assert rules(usable(describe_instances({"gpu": "/dev/full"}, read_kinds([tmp_path]), find=True))) == ["c 1:7 rw"]
 
 
 def test_gpu_described_by_several_cdi_files_is_listed_once(described: Path) -> None:
@@ -178,7 +179,7 @@ def test_gpu_described_by_several_cdi_files_is_listed_once(described: Path) -> N
         ]
         text = json.dumps({"cdiVersion": "0.5.0", "kind": kind, "devices": listed})
         (described / f"{kind.replace('/', '-')}.json").write_text(text)
-    gpus = read_instances({}, read_kinds([described]), find=True)["gpu"]
+    gpus = usable(describe_instances({}, read_kinds([described]), find=True))["gpu"]
     assert [gpu.source for gpu in gpus] == ["amd.com/gpu=0", "nvidia.com/gpu=0", "nvidia.com/gpu=1"]
 
 
@@ -194,7 +195,7 @@ def test_devices_can_be_configured_as_lists_or_strings() -> None:
 
 def make_pool(path: Path) -> DevicePool:
     extra = {"gpu": "a100:/dev/null a100:/dev/zero t4:/dev/full /dev/random"}
-    return DevicePool(path / "devices.json", read_instances(extra, {}, find=False))
+    return DevicePool(path / "devices.json", usable(describe_instances(extra, {}, find=False)))
 
 
 def test_devices_are_released_even_if_state_cannot_be_written(tmp_path: Path) -> None:
@@ -263,9 +264,15 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
 ) -> None:
     late = described.with_name("late")
     watch = DeviceWatch({}, find=True, directories=[late])
+    await watch.start()
     assert watch.instances == {}
     send, changes = trio.open_memory_channel[Instances](0)
-    nursery.start_soon(watch.run, send.send)
+
+    async def apply(devices: Instances, _xids: object) -> None:
+        if devices != watch.described:
+            await send.send(usable(devices))
+
+    nursery.start_soon(watch.run, apply, lambda _: False)
     described.rename(late)
     assert amounts({}, await changes.receive()) == {"gpu": 2}
 
@@ -282,6 +289,22 @@ async def test_cdi_files_added_or_changed_after_startup_are_loaded(
     spec.unlink()
     assert await changes.receive() == {}
     assert "c 1:7" in watch.assignable, "a running job may still hold it"
+
+
+@pytest.mark.parametrize(
+    ("name", "count"), [("libnvidia-egl-wayland.so.1", 1), ("libGLX_nvidia.so.5", 1), ("libnvidia-ml.so.5", 0)]
+)
+def test_only_compute_libraries_are_required(
+    tmp_path: Path, caplog: pytest.LogCaptureFixture, name: str, count: int
+) -> None:
+    path = str(tmp_path / name)
+    edits = {"mounts": [{"hostPath": path, "containerPath": path}], "deviceCgroupRules": ["c 1:3 r"]}
+    spec = {"kind": "nvidia.com/gpu.coherent", "devices": [{"name": "0", "containerEdits": edits}]}
+    (tmp_path / "spec.json").write_text(json.dumps(spec))
+    described = describe_instances({"gpu": "nvidia.com/gpu.coherent=0"}, read_kinds([tmp_path]), find=False)
+    assert len(usable(described).get("gpu", ())) == count
+    assert described["gpu"][0].edits.omitted == (path,), "its return must cause a reload"
+    assert "deviceCgroupRules is not supported" in str([vars(record) for record in caplog.records])
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

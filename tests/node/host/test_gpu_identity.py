@@ -11,8 +11,9 @@ from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec
 from node.host.devices import gpu_facts
 from node.host.devices.cdi import Device, read_kinds
-from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, read_instances
+from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, describe_instances, usable
 from node.host.devices.device_pool import DevicePool
+from node.host.devices.nvidia_driver import DriverView, Gpu
 from scheduler.model.resources import Resources
 
 SLICES = {
@@ -29,6 +30,7 @@ class Host:
         self.root = root
         self.assignments = root / "assignments"
         self._specs_written = 0
+        self.driver: DriverView | None = None
 
     def device(self, name: str) -> str:
         if not (self.root / name).exists():
@@ -47,7 +49,7 @@ class Host:
         return self.read()
 
     def read(self, gpu: str = "nvidia.com/gpu") -> Instances:
-        return read_instances({"gpu": gpu}, read_kinds([self.root]), find=False)
+        return usable(describe_instances({"gpu": gpu}, read_kinds([self.root]), find=False, driver=self.driver))
 
     def start_agent(self, instances: Instances) -> DeviceGrants:
         return DeviceGrants(DevicePool(self.assignments, instances), frozenset({"devices"}))
@@ -55,7 +57,6 @@ class Host:
 
 @pytest.fixture
 def host(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Host:
-    monkeypatch.setattr(gpu_facts, "NVIDIA_GPUS", tmp_path / "driver")
     monkeypatch.setattr(gpu_facts, "DRM_DEVICES", tmp_path / "drm")
     return Host(tmp_path)
 
@@ -106,6 +107,7 @@ async def test_host_index_does_not_change_when_another_gpu_is_withdrawn(host: Ho
     (host.root / "nvidia3").unlink()
     grants = host.start_agent(host.read())
     variables = dict((await start(grants, "job")).env)
+    assert variables.pop("CUDA_DEVICE_ORDER") == "PCI_BUS_ID"
     assert variables == {"FOFOCA_GPU": "1", "FOFOCA_GPU_UUIDS": "GPU-2", "CUDA_VISIBLE_DEVICES": "0"}
     assert grants.gpu_numbers("job") == "1"
 
@@ -123,6 +125,16 @@ async def test_newer_spec_decides_between_a_gpu_and_its_slices(host: Host, file:
     assert amounts({}, host.read()) == {"gpu": 2}
     with pytest.raises(DevicesUnavailable):
         await start(grants, "other")
+
+
+def test_spec_selects_among_the_gpus_of_the_driver(host: Host) -> None:
+    host.describe(gpus(1, 2))
+    driver = DriverView({minor: Gpu(f"GPU-{minor}", minor, "Tesla T4") for minor in (0, 1)})
+    described = describe_instances({}, read_kinds([host.root]), find=True, driver=driver)["gpu"]
+    assert [(gpu.uuid, gpu.withdrawal_reason) for gpu in described] == [
+        ("GPU-1", ""),
+        ("GPU-2", "the driver does not list it"),
+    ]
 
 
 def test_gpu_listed_under_several_names_is_offered_once(host: Host) -> None:
@@ -177,9 +189,7 @@ async def test_variables_skip_gpus_that_the_operator_shares(host: Host, shared: 
     ],
 )
 def test_driver_provides_uuid_index_and_default_type(host: Host, model: str, expected: str) -> None:
-    directory = host.root / "driver/0000:04:00.0"
-    directory.mkdir(parents=True)
-    (directory / "information").write_text(f"Model: \t\t {model}\nGPU UUID: \t GPU-e3f8\nDevice Minor: \t 5\n")
+    host.driver = DriverView({5: Gpu("GPU-e3f8", 5, model)})
     (gpu,) = host.read(host.device("nvidia5"))["gpu"]
     assert (gpu.uuid, gpu.index, gpu.vendor, gpu.type) == ("GPU-e3f8", 0, "nvidia", expected)
     assert amounts({}, host.read(f"big:{host.device('nvidia5')}")) == {"gpu": 1, "gpu/big": 1}

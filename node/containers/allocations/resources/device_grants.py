@@ -6,7 +6,7 @@ container starts until it exits.
 
 import itertools
 import os
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
 from pathlib import Path
 from string import ascii_letters, digits
@@ -16,7 +16,7 @@ import trio
 from node.containers.runtime.spec import ContainerSpec, Feature
 from node.host.devices.cdi import Device, Edits, HostFile, is_library
 from node.host.devices.device_files import COMPUTE_GPU, is_slice, named
-from node.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances
+from node.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances, usable
 from node.host.devices.device_pool import DevicePool
 from scheduler.model.resources import Resources
 
@@ -32,6 +32,7 @@ ROCm applies CUDA_VISIBLE_DEVICES to the result of ROCR_VISIBLE_DEVICES, so an A
 """
 GPU_SELECTORS = frozenset({*VENDOR_VARIABLES[""], "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL"})
 """A task with GPUs does not inherit these variables, because they refer to the GPUs of the submitter's host."""
+NO_SPEC = "Cannot give GPUs to an image: this node has no CDI spec. Run `fofoca node check` there."
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 DRIVER_ROOT = "/opt/fofoca-driver"
 """The directory below which a container has a second copy of the driver's libraries, and no others.
@@ -42,8 +43,16 @@ replace those that a program bundles.
 
 
 class DeviceGrants:
-    def __init__(self, pool: DevicePool, features: frozenset[Feature]) -> None:
+    """Assigns the devices of a pool. `check_gpus` brings the states of the GPUs up to date."""
+
+    def __init__(
+        self,
+        pool: DevicePool,
+        features: frozenset[Feature],
+        check_gpus: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+    ) -> None:
         self._pool = pool
+        self._check_gpus = check_gpus
         self._isolated = "devices" in features
         """Whether containers see only their own devices.
 
@@ -56,6 +65,9 @@ class DeviceGrants:
         assigned = await self.assign(spec.name, request, all_gpus=all_gpus)
         if not assigned:
             return spec
+        has_host_software = not self._isolated or (spec.host_folders is not None and spec.host_folders.system)
+        if not has_host_software and any(gpu.needs_host_software for gpu in assigned.get(GPU, ())):
+            raise DevicesUnavailable(NO_SPEC)
         edits = sum((instance.edits for instances in assigned.values() for instance in instances), Edits())
         needed = (
             *(device.path for device in edits.devices),
@@ -68,7 +80,7 @@ class DeviceGrants:
         if not self._isolated:
             return replace(spec, env=tuple(env.items()))
         files = edits.files
-        if spec.host_folders is not None and spec.host_folders.system:
+        if has_host_software:
             # the host's file system has the others
             files = tuple(file for file in files if file.target.startswith("/run/") and spec.login is None)
         elif libraries := [HostFile(file.path, DRIVER_ROOT + file.target) for file in files if is_library(file.target)]:
@@ -83,12 +95,25 @@ class DeviceGrants:
     async def assign(self, container: str, request: Resources, *, all_gpus: bool) -> Instances:
         """Assign devices to a container, or return those that it already has. Raises HostError on failure."""
         requested = dict(request.extra)
+        if (all_gpus or requested.get(GPU)) and self._pool.instances.get(GPU):
+            await self._check_gpus()
         if all_gpus:
-            requested[GPU] = len(self._pool.instances.get(GPU, ()))
+            requested[GPU] = max(requested.get(GPU, 0), len(usable(self._pool.instances).get(GPU, ())))
         if not any(requested.get(name) for name in self._pool.instances):
             return {}
         async with self._lock:
             return await trio.to_thread.run_sync(self._pool.acquire, container, requested)
+
+    async def check_after_failure(self, container: str) -> None:
+        """Check the GPUs of a failed container, so that their errors reach the scheduler before its result."""
+        if any(holder == container for holder, _ in self._pool.held(GPU)):
+            await self._check_gpus()
+
+    def is_held(self, resource: str) -> bool:
+        return bool(self._pool.held(resource))
+
+    def holders_of(self, resource: str, device: DeviceInstance) -> list[str]:
+        return [holder for holder, identity in self._pool.held(resource) if identity.is_same(device.identity)]
 
     def gpu_numbers(self, container: str) -> str:
         """Return the host's numbers of a container's GPUs, such as "0,3"."""
@@ -109,6 +134,8 @@ class DeviceGrants:
             for vendor in sorted({gpu.vendor for gpu in instances}):
                 visible = self._visible_names([gpu for gpu in instances if gpu.vendor == vendor], spec.limits.devices)
                 variables |= dict.fromkeys(VENDOR_VARIABLES[vendor], ",".join(visible))
+            if any(gpu.vendor == "nvidia" for gpu in instances):
+                variables["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"  # By default, CUDA numbers the fastest GPU first.
             if all(gpu.uuid for gpu in instances):
                 variables["FOFOCA_GPU_UUIDS"] = ",".join(gpu.uuid for gpu in instances)
             if "SLURM_JOB_ID" in dict(spec.env):

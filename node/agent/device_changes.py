@@ -1,0 +1,83 @@
+"""Apply the changes of a host's devices to its offer, its tasks and its events."""
+
+from collections.abc import Callable, Iterator, Sequence
+
+from node.base import logs
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.host.device_watch import DeviceWatch, Xids
+from node.host.devices.device_instances import GPU, DeviceInstance, Instances, distinct
+from scheduler.model.events import ContainerEvent, DeviceError
+from scheduler.model.notice import Notice, NoticeKind, format_notice_text
+from scheduler.model.task import AllocationId
+
+PROGRAM_FAULTS = {13: "an invalid instruction or address", 31: "an invalid memory access", 43: "a fault"}
+"""The errors in NVIDIA's Xid catalogue that a program usually causes itself."""
+
+log = logs.get("devices")
+
+
+class DeviceChanges:
+    """Follows a `DeviceWatch`. `offer` publishes the devices, and `post` passes an event to the scheduler."""
+
+    def __init__(
+        self,
+        node: str,
+        watch: DeviceWatch,
+        grants: DeviceGrants,
+        offer: Callable[[Instances], None],
+        post: Callable[[ContainerEvent], None],
+        emit: Callable[[Sequence[Notice]], None],
+    ) -> None:
+        self._node = node
+        self._watch = watch
+        self._grants = grants
+        self._offer = offer
+        self._post = post
+        self._emit = emit
+
+    async def run(self) -> None:
+        self._report({}, self._watch.described)
+        await self._watch.run(self._apply, self._grants.is_held)
+
+    async def _apply(self, described: Instances, xids: Xids) -> None:
+        if described != self._watch.described:
+            await self._grants.update(described)
+            self._offer(described)
+            self._report(self._watch.described, described)
+        for gpu in described.get(GPU, ()):
+            for xid in dict.fromkeys(xid for uuid, xid in xids if uuid == gpu.uuid):
+                self._report_xid(gpu, xid)
+            if gpu.has_failed:  # This repeats at each poll, because the tasks can be older than this agent.
+                self._notify_tasks(gpu, f"{GPU} {gpu.index} of {self._node} failed: {gpu.fault}", is_fatal=True)
+
+    def _report_xid(self, gpu: DeviceInstance, xid: int) -> None:
+        text = f"{GPU} {gpu.index} of {self._node} reported Xid {xid}"
+        if xid in PROGRAM_FAULTS:
+            text += f", which usually means {PROGRAM_FAULTS[xid]} in the program"
+        if not self._notify_tasks(gpu, text, is_fatal=False):
+            self._emit([Notice(NoticeKind.DEVICE_ERROR, text, node=self._node)])
+
+    def _notify_tasks(self, gpu: DeviceInstance, text: str, *, is_fatal: bool) -> bool:
+        """Post an error for each task that has the GPU, and return whether there is one."""
+        holders = self._grants.holders_of(GPU, gpu)
+        for holder in holders:
+            self._post(DeviceError(AllocationId.parse(holder), text, is_fatal))
+        return bool(holders)
+
+    def _report(self, old: Instances, new: Instances) -> None:
+        for kind, text in _changes(old, new):
+            log.warning("a device has changed its state", change=text)
+            self._emit([Notice(kind, text, node=self._node)])
+
+
+def _changes(old: Instances, new: Instances) -> Iterator[tuple[NoticeKind, str]]:
+    for name, devices in new.items():
+        for device in distinct(devices):
+            earlier = (other for other in distinct(old.get(name, ())) if other.identity.is_same(device.identity))
+            reason = device.withdrawal_reason
+            if reason == next((other.withdrawal_reason for other in earlier), ""):
+                continue
+            if reason:
+                yield NoticeKind.DEVICE_WITHDRAWN, format_notice_text(f"{name} {device.index} is withdrawn", reason)
+            else:
+                yield NoticeKind.DEVICE_RETURNED, f"{name} {device.index} is offered again"

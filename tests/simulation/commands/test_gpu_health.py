@@ -1,0 +1,95 @@
+"""A failed GPU is withdrawn, its task runs again without using a retry, and jobs wait for its return.
+
+A child process cannot run in virtual time, so these tests supply its readings. `test_nvidia_driver.py` runs it.
+"""
+
+import os
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from node.host.devices import nvidia_driver
+from node.host.devices.nvidia_driver import Gpu, NvidiaDriver, Reading
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+
+LOST = "the driver has lost it"
+
+
+class Gpus:
+    def __init__(self, directory: Path) -> None:
+        self.gpus = [Gpu(f"GPU-{minor}", minor, "NVIDIA H200", memory_bytes=140 << 30) for minor in range(2)]
+        self.xids: list[tuple[str, int]] = []
+        for gpu in self.gpus:
+            (directory / f"nvidia{gpu.minor}").symlink_to(os.devnull)
+        files = [f"/dev/..{directory}/nvidia{gpu.minor}" for gpu in self.gpus]
+        self.host = HostSpec(config={"resources": {"extra": {"gpu": " ".join(files)}}})
+
+    def set(self, minor: int, **values: object) -> None:
+        self.gpus[minor] = replace(self.gpus[minor], **values)
+
+    async def read(self) -> Reading:
+        xids, self.xids = self.xids, []
+        return Reading(tuple(self.gpus), tuple(xids))
+
+
+@pytest.fixture
+def gpus(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Gpus:
+    gpus = Gpus(tmp_path)
+    monkeypatch.setattr(nvidia_driver, "DRIVER_FILES", (tmp_path,))
+    monkeypatch.setattr(NvidiaDriver, "_read", gpus.read)
+    return gpus
+
+
+def start_task(shell: Shell, gpus: Gpus) -> int:
+    shell.start_cluster([gpus.host, HostSpec()])
+    job = shell.submit("--image", "busybox", "--gpus", "1", "--", "serve")
+    shell.wait_for_task(job, "running")
+    return job
+
+
+@pytest.mark.parametrize("exits_first", [False, True])
+@with_shell
+def test_task_of_a_failed_gpu_runs_again_without_a_retry(shell: Shell, gpus: Gpus, exits_first: bool) -> None:
+    job = start_task(shell, gpus)
+    gpus.set(0, failure=LOST)
+    if exits_first:
+        shell.finish(job, 1)
+    shell.advance(60)
+    assert [run.attempt for run in shell.running(job)] == [2]
+    assert f"gpu 0 of n1 failed: {LOST}" in shell.output(f"fofoca events {job}")
+    assert [gpu["state"] for gpu in shell.api().list_node_gpus("n1").json()] == ["withdrawn", "allocated"]
+
+
+@with_shell
+def test_job_waits_for_a_withdrawn_gpu(shell: Shell, gpus: Gpus) -> None:
+    shell.start_cluster([gpus.host])
+    gpus.set(0, failure=LOST)
+    gpus.set(1, utilization_percent=93, power_milliwatts=410_000)
+    shell.advance(40)
+    assert "1 gpu withdrawn" in shell.output("fofoca node ls")
+    rows = [" ".join(line.split()) for line in shell.output("fofoca node show n1").splitlines()]
+    assert rows[-2:] == [f"0 h200 withdrawn 140G {LOST}", "1 h200 free 93% 140G 410 W"]
+    job = int(shell.login("ana").output("sbatch --parsable --gres=gpu:h200:2 --wrap true"))
+    shell.advance(120)
+    assert not shell.running(job)
+    gpus.set(0, failure="")
+    shell.advance(40)
+    assert [run.attempt for run in shell.running(job)] == [1]
+    events = shell.output("fofoca events --kind device")
+    assert (events.count(f"gpu 0 is withdrawn: {LOST}"), events.count("gpu 0 is offered again")) == (1, 1)
+
+
+@with_shell
+def test_fault_of_a_program_is_an_event_and_withdraws_nothing(shell: Shell, gpus: Gpus) -> None:
+    job = start_task(shell, gpus)
+    gpus.xids = [("GPU-0", 31), ("GPU-1", 63)]
+    shell.finish(job, 1)
+    shell.wait_for_task(job, "failed")
+    shell.advance(5)
+    events = shell.output(f"fofoca events {job}")
+    assert "gpu 0 of n1 reported Xid 31, which usually means an invalid memory access" in events
+    assert "Xid 63" not in events
+    assert "gpu 1 of n1 reported Xid 63" in shell.output("fofoca events --kind device")
+    assert "withdrawn" not in shell.output("fofoca node ls")
