@@ -22,12 +22,14 @@ INHERITED_VARIABLES = {
     "SLURM_TRES_PER_TASK": "tres-per-task",
 }
 """Job variables that steps inherit as options, unless they request GPUs themselves."""
-BINDS = "Use none, closest, single:TASKS, per_task:GPUS or map_gpu:LIST."
+BINDS = "Use none, closest, single:TASKS, per_task:GPUS, map_gpu:LIST or mask_gpu:LIST."
+MASK = r"(0[xX])?[0-9a-fA-F]{1,16}"
 VISIBILITY_SCRIPT = """case $SLURM_NODEID.$SLURM_LOCALID in %s esac
 for name in CUDA_VISIBLE_DEVICES ROCR_VISIBLE_DEVICES ZE_AFFINITY_MASK; do
 eval "all=\\${$name-}"
 [ -z "$all" ] || export "$name=$([ -z "$own" ] || echo "$all" | cut -d, -f"$own")"
 done
+[ -n "$step" ] && SLURM_STEP_GPUS=$(echo "$SLURM_STEP_GPUS" | cut -d, -f"$step") || unset SLURM_STEP_GPUS
 exec "$@"
 """
 
@@ -115,13 +117,17 @@ def with_visible_gpus(
         for task in range(node.tasks):
             share = list(dict.fromkeys(_share(bind, indices, task)))
             hides_gpus |= share != list(range(node.of_node))
-            fields = ",".join(str(index + 1) for index in share)
+            fields = f"own={_cut_fields(share)} step={_cut_fields(indices)}"
             if usual.setdefault(f"*.{task}", fields) != fields:
                 exceptions[f"{position}.{task}"] = fields
     if not hides_gpus:
         return list(words)
-    cases = (f"{pattern}) own={fields};;" for pattern, fields in (exceptions | usual).items())
+    cases = (f"{pattern}) {fields};;" for pattern, fields in (exceptions | usual).items())
     return ["/bin/sh", "-c", VISIBILITY_SCRIPT % " ".join(cases), "srun", *words]
+
+
+def _cut_fields(indices: Sequence[int]) -> str:
+    return ",".join(str(index + 1) for index in indices)
 
 
 def _share(bind: str, indices: Sequence[int], task: int) -> Iterator[int]:
@@ -129,6 +135,9 @@ def _share(bind: str, indices: Sequence[int], task: int) -> Iterator[int]:
     kind, _, value = re.sub(r"^(quiet|verbose|q|v),?", "", bind).partition(":")
     if kind in ("", "none", "closest"):
         yield from indices
+    elif kind == "mask_gpu" and re.fullmatch(rf"{MASK}(,{MASK})*", value):
+        masks = value.split(",")
+        yield from (index for bit, index in enumerate(indices) if int(masks[task % len(masks)], 16) >> bit & 1)
     elif not re.fullmatch(r"\d{1,4}(,\d{1,4})*", value) or (kind != "map_gpu" and not value.strip("0")):
         raise InvalidValue("gpu-bind", bind, BINDS)
     elif not indices:

@@ -228,15 +228,17 @@ def test_submission_describes_its_request_in_fields() -> None:
 # --- GPUs of steps
 
 
-def visible_gpus(options: str, tasks: int = 1, mask: int = 0, **job: str) -> list[list[int]]:
+def visible_gpus(
+    options: str, tasks: int = 1, mask: int = 0, variable: str = "CUDA_VISIBLE_DEVICES", **job: str
+) -> list[list[int]]:
     """Return the indices of the GPUs that each task sees, out of its node's four."""
     import subprocess
 
     variables = {"SLURM_JOB_ID": "7", "SLURM_GPUS_ON_NODE": "4", **job}
     values = gpu_options(SRUN.parse(options.split()).values, variables)
     gpus = step_gpus(values, "7", [tasks], [4])
-    command = with_visible_gpus(["/bin/sh", "-c", "echo $CUDA_VISIBLE_DEVICES"], values, gpus, [mask])
-    base_env = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3"}
+    command = with_visible_gpus(["/bin/sh", "-c", f"echo ${variable}"], values, gpus, [mask])
+    base_env = {"PATH": "/usr/bin:/bin", "CUDA_VISIBLE_DEVICES": "0,1,2,3", "SLURM_STEP_GPUS": "4,5,6,7"}
     results = [
         subprocess.run(command, env=base_env | {"SLURM_LOCALID": str(task)}, capture_output=True, text=True, check=True)
         for task in range(tasks)
@@ -256,6 +258,9 @@ def test_tasks_see_gpus_assigned_by_their_step() -> None:
     assert visible_gpus("--gres=none") == visible_gpus("--gpus=0") == [[]]
     assert visible_gpus("--gpu-bind=single:2", 4) == [[0], [0], [1], [1]]
     assert visible_gpus("--gpu-bind=map_gpu:3,0", 2) == [[3], [0]]
+    assert visible_gpus("--gpu-bind=mask_gpu:0x3,C", 3) == [[0, 1], [2, 3], [0, 1]]
+    assert visible_gpus("--gpus-per-task=1", 2, mask=0b1010, variable="SLURM_STEP_GPUS") == [[5, 7]] * 2
+    assert visible_gpus("--gres=none", variable="SLURM_STEP_GPUS") == [[]]
     assert visible_gpus("--gpus-per-task=2 --gpu-bind=none", 2, mask=15) == [everything] * 2
 
 

@@ -109,6 +109,10 @@ static void start(struct task *task, int local) {
     set_number("SLURM_PROCID", task->rank);
     set_number("SLURM_LOCALID", local);
     set_number("SLURM_TASK_PID", getpid());
+    const char *gpus = getenv("FOFOCA_GPU");
+    if (gpus) { /* step_gpus.py narrows the list if the step has only some of the job's GPUs */
+        setenv("SLURM_STEP_GPUS", gpus, 1);
+    }
     dup2(input < 0 ? pipes[0][0] : input, 0);
     dup2(output_pipes ? pipes[1][1] : task->to[0], 1);
     dup2(output_pipes ? pipes[output_pipes][1] : task->to[1], 2);
