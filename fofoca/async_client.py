@@ -10,7 +10,7 @@ import anyio
 import anyio.to_thread
 
 from fofoca import environments
-from fofoca.client import connect, job_number, refuse_workflow
+from fofoca.client import connect, job_number
 from fofoca.documents import ContainerDocument, NamedJobsDocument, ProjectBody, ProjectDocument
 from fofoca.errors import ClientError
 from fofoca.failover import RETRY_S
@@ -368,6 +368,4 @@ class AsyncWorkflow(dict[str, AsyncJob], AsyncJob):
 
     def __init__(self, client: AsyncClient, accepted: NamedJobsDocument) -> None:
         dict.__init__(self, {name: client.job(job_id) for name, job_id in accepted["jobs"].items()})
-        AsyncJob.__init__(self, client, accepted.get("workflow", 0))
-        if not self.id:
-            self._run = refuse_workflow
+        AsyncJob.__init__(self, client, accepted.get("workflow", 0))  # Release 0.10 gives it no ID.

@@ -5,7 +5,7 @@ import os
 import time
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, Literal, NoReturn, Self, SupportsInt, Unpack, cast
+from typing import Any, Literal, Self, SupportsInt, Unpack, cast
 
 from fofoca import environments
 from fofoca.discovery import Selection, select_agents
@@ -33,10 +33,6 @@ def job_number(job_id: SupportsInt) -> int:
     except TypeError, ValueError:
         expected = "Pass a job ID such as 12001. To find jobs by name, use `jobs(name=...)`."
         raise InvalidArgument("job", job_id, expected) from None
-
-
-def refuse_workflow(_operation: object) -> NoReturn:
-    raise ClientError("This workflow has no ID, because release 0.10 has accepted it. Use the jobs of its steps.")
 
 
 def connect(
@@ -424,6 +420,4 @@ class Workflow(dict[str, Job], Job):
 
     def __init__(self, client: Client, accepted: NamedJobsDocument) -> None:
         dict.__init__(self, {name: client.job(job_id) for name, job_id in accepted["jobs"].items()})
-        Job.__init__(self, client, accepted.get("workflow", 0))
-        if not self.id:
-            self._run = refuse_workflow
+        Job.__init__(self, client, accepted.get("workflow", 0))  # Release 0.10 gives it no ID.

@@ -439,7 +439,7 @@ def _indices_at(job: Job, positions: Ranges) -> list[int]:
 
 def _rows_of(job: Job, indices: Iterable[int]) -> RangeRows | None:
     table = job.spec.rows
-    return table and RangeRows(table.columns, {index: table.values[index - 1] for index in indices})
+    return None if table is None else RangeRows(table.columns, {index: table.values[index - 1] for index in indices})
 
 
 def _mark_started(bound: BoundRange, index: int) -> bool:

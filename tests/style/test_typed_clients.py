@@ -30,6 +30,7 @@ EXCEPTIONS = {
     ("fofoca/submitter.py", "job"): "a job's body",
     ("fofoca/sync.py", "jobs"): "the bodies of jobs",
     ("fofoca/sync_differences.py", "bodies"): "the bodies of jobs",
+    ("fofoca/wholes.py", "problem"): "an error response",
     ("fofoca/workflows.py", "document"): "a workflow file",
     ("fofoca_cli/commands/compose_volumes.py", "mount"): "a part of a job's body",
     ("fofoca_cli/commands/queue.py", "row"): "sums with a column for each custom resource",
