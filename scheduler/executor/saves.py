@@ -21,6 +21,9 @@ SERIES_S = 15.0
 IDLE_PER_BUSY = 4
 """The minimum ratio of a pause in a series to the time of a write. The writer of shards is busy most of the time."""
 AT_ONCE_S = 0.1
+AT_ONCE_BYTES = 256
+"""The size of a counter or a short record, which a program writes in one call."""
+MINOR_BYTES = 64 << 10
 PROOF_S = 1.0
 STARTUP_SAVES = 2
 """The number of saves that can precede the opening of a log. A program's configuration looks like a save."""
@@ -45,6 +48,10 @@ class Save(NamedTuple):
     until_s: float
     number: int
     """How often the attempt has written the state's files, or 0 if that is unknown. The ranks of a gang compare it."""
+    is_minor: bool = False
+    """Whether the attempt has only written a few bytes once, and in place. They can be a log as well as a save."""
+    series_s: float = math.inf
+    """The age of the series of new files, if only its continuation shows that the state is complete."""
 
 
 class Received(NamedTuple):
@@ -125,6 +132,8 @@ class Saves:
         self._latest: dict[str, _Write] = {}
         """The last finished write of each artifact, oldest first."""
         self._beside: dict[str, _Write] = {}
+        self._rewritten: set[str] = set()
+        """The files that seemed to be logs until the task discarded their content."""
         self._save: dict[str, _Write] = {}
         self._previous: dict[str, int] = {}
         """The names of the preceding save, each with the number of its writes."""
@@ -158,9 +167,11 @@ class Saves:
 
     def write(self, name: str, size_bytes: int, growth_bytes: int | None) -> None:
         """Record a change of content. `growth_bytes` is None if old content is gone, and 0 if that is unknown."""
-        if name in self.logs and growth_bytes is not None:
-            return
-        self.logs.discard(name)
+        if name in self.logs:
+            if growth_bytes is not None:
+                return
+            self.logs.remove(name)
+            self._rewritten.add(name)
         former = self._latest.get(name)
         if name in self._open:
             write = self._open[name]
@@ -168,7 +179,7 @@ class Saves:
             write = former
             # A short series of appends can be one save. So can a longer one that began with a truncation.
             is_long = self._earliest_s - former.began_s >= (SERIES_S if former.replaces else self.quiet_s)
-            if is_long and (not former.replaces or former.count == 1):
+            if is_long and (not former.replaces or former.count == 1) and name not in self._rewritten:
                 self._add_log(name)
                 return
         else:
@@ -244,6 +255,8 @@ class Saves:
         write = _Write(name, self._position, self._earliest_s, before, self.now_s - self._changed_earliest_s, is_new)
         former = self._latest.get(name) or self.received.get(name)
         write.former_bytes = former.size_bytes if former else 0
+        if isinstance(former, _Write) and former.ended_s == self.now_s:  # Its own size was not observed.
+            write.former_bytes = former.former_bytes
         write.count = former.count + 1 if isinstance(former, _Write) else 1
         write.saves_before, write.written_s = self._saves, self.now_s
         return write
@@ -338,7 +351,8 @@ class Saves:
             return
         others = set(self._recent(save, following.first)).difference(repeated)
         if all(series is not None and write.is_new and write.name.startswith(series) for write in others):
-            self._complete = following.before._replace(number=self._number(save))
+            series_s = math.inf if series is None else self.now_s - self._series[series].since_s
+            self._complete = following.before._replace(number=self._number(save), series_s=series_s)
 
     @property
     def _is_aligned(self) -> bool:
@@ -407,7 +421,9 @@ class Saves:
         return {write.name for write in unfinished} if is_intact else None
 
     def current(self) -> Save:
-        return Save(self.state, self._changed_s, self.now_s, self._number(self._save.values()))
+        save = self._save.values()
+        is_minor = self._is_count_known and not self._saves and _is_plain(save, MINOR_BYTES)
+        return Save(self.state, self._changed_s, self.now_s, self._number(save), is_minor)
 
     def complete(self, *, is_scanned: bool = True) -> Save | None:
         """Return the newest of the wanted states that is complete. A pause counts only if a scan has confirmed it."""
@@ -447,7 +463,7 @@ class Saves:
         save = self._save.values()
         state = self.current()
         for write in save:
-            is_at_once = write.busy_s < AT_ONCE_S and write.size_bytes >= write.former_bytes
+            is_at_once = write.busy_s < AT_ONCE_S and 0 <= write.size_bytes - write.former_bytes <= AT_ONCE_BYTES
             is_closed = write.is_renamed or write.is_directory or write.ended_s < doubtful_s
             if not (is_closed or (has_chosen and is_at_once)):
                 return None
@@ -457,8 +473,12 @@ class Saves:
             return state
         if not save or not _is_intact(list(save), self._position + 1):
             return state if has_chosen and not save and self._is_count_known else None
-        if not self._saves and self._is_count_known and self.received.keys().isdisjoint(self._save):
-            return state if has_chosen or self._save.keys() == set(declared) else None
+        if self._saves <= STARTUP_SAVES and all(write.is_new for write in save):  # No save shows the usual files yet.
+            files = [write for write in save if not write.is_directory]
+            if not ((has_chosen and _is_plain(files, AT_ONCE_BYTES)) or self._save.keys() == set(declared) - self.logs):
+                return None
+            if not self._saves and self._is_count_known:
+                return state
         is_aligned = len(save) == 1 or self._is_aligned
         is_alone = all(write in save or write.is_new for write in self._recent(save, self._position + 1))
         return state if is_aligned and is_alone and self._resembles_previous() else None
@@ -471,6 +491,11 @@ def _may_be_log(log: _Write, other: _Write) -> bool:
     """
     is_sequential = log.mode in (Mode.APPEND, Mode.STDOUT, Mode.WRITE_ONLY)
     return is_sequential and log.saves_before <= STARTUP_SAVES and log.count == 1 and other.born > log.first
+
+
+def _is_plain(writes: Collection[_Write], bytes_max: int) -> bool:
+    """Return whether files are small in total, and were written in place."""
+    return not any(write.is_renamed for write in writes) and sum(write.size_bytes for write in writes) <= bytes_max
 
 
 def _is_intact(save: list[_Write], position: int) -> bool:

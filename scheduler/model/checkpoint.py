@@ -38,3 +38,5 @@ class CheckpointReport(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """A time that rank 0 advances, because only its reports make the home node compare the ranks."""
     warning: str = ""
     """The latest explanation for a missed checkpoint. Each new one becomes an event."""
+    is_minor: bool = False
+    """Whether the attempt has only written a few bytes once, and in place. They can be a log as well as a save."""

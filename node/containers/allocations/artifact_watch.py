@@ -71,8 +71,8 @@ class ArtifactWatch:
         closes = Counter(event.name for event in events if event.mask & _CLOSE_WRITE)
         # The content describes an operation only if no other one has followed it.
         for name in {event.name for event in later} | {name for name, count in closes.items() if count > 1}:
-            if name in growths and growths[name][1] is None:
-                growths[name] = growths[name][0], 0
+            size_bytes, *_ = sample(self._directory, name, 0) or (0,)
+            growths[name] = size_bytes, growths.get(name, (0, 0))[1] or 0
         self._report(events + later, growths)
         unknown = [name for name, mode in self._saves.open_names.items() if mode is None]
         # A search can miss a process that has just started, so it is repeated.

@@ -5,6 +5,7 @@
 
 import math
 import shlex
+import shutil
 import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection
@@ -28,7 +29,7 @@ from node.containers.runtime.protocol import Exit
 from node.host.mounts.mount_calls import MountError
 from scheduler.executor.saves import Received, Save, Saves
 from scheduler.home.checkpoints import SAVED_EXIT_CODES
-from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
+from scheduler.model.checkpoint import QUIET_S, Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import shorten_text
 from scheduler.model.gang_members import runs_script
 from scheduler.model.task import Allocation, Result
@@ -43,6 +44,8 @@ CLEANUP_S = 120.0
 """The time for which a wrapper script may continue after its program was killed."""
 SMALL_BYTES = 16 << 20
 """The size up to which a save is stored again only because its logs have grown."""
+FULL_BYTES = 64 << 10
+"""The free space below which a write may have failed."""
 WARNING_PAUSE_S = 3600.0
 STOP_DELAY_S_MAX = 1.0
 NOT_DUE = "the first interval of the attempt is not over"
@@ -259,7 +262,8 @@ class Checkpointer:
                 self._fresh_unix_s = max(self._fresh_unix_s, save.until_s)
             if not self._is_worth_storing(save, snapshot):
                 self._extend_report(save)
-            elif save.until_s >= due_unix_s or now_unix_s >= due_unix_s + quiet:
+            # A short series can be the shards of one save, whose checkpoint would outlast the end of that save.
+            elif save.series_s >= self._interval_s and max(save.until_s, now_unix_s - quiet) >= due_unix_s:
                 await self._store(save, snapshot)
             elif self._report.problem == UNWRITTEN:
                 self._update(problem=NOT_DUE)
@@ -307,7 +311,7 @@ class Checkpointer:
         former = self._report.latest
         earlier = (*self._report.earlier, *([former.digest] if former and former != latest else ()))[-EARLIER_MAX:]
         times = {"since_unix_s": save.since_s, "until_unix_s": save.until_s}
-        return {"latest": latest, "number": save.number, "earlier": earlier, **times}
+        return {"latest": latest, "number": save.number, "is_minor": save.is_minor, "earlier": earlier, **times}
 
     def _chunks(self, snapshot: Snapshot) -> AsyncIterator[bytes]:
         # The label makes the digest unique, so that deleting a checkpoint cannot delete other data of the owner.
@@ -351,7 +355,8 @@ class Checkpointer:
             return replace(result, checkpoint=report, unwritten=not is_written, settled=is_settled)
         report = await self._with_earlier_save(report, result)
         if final is None and report.latest is None:
-            report = replace(report, warning=_advice(self._obstacle[0], "may have been incomplete at the exit"))
+            reason = "may have been incomplete at the exit (exit with 75 after a complete save)"
+            report = replace(report, warning=_advice(self._obstacle[0], reason))
         return replace(result, checkpoint=report, has_open_file=True)
 
     def _judge_exit(self, result: Result) -> tuple[Save | None, bool, Result]:
@@ -368,19 +373,22 @@ class Checkpointer:
         is_unchanged = not is_written and self._received.issubset(snapshot.versions)
         if is_unchanged or (result.exit_code in SAVED_EXIT_CODES and not is_killed and not saves.is_abandoned()):
             return saves.current(), is_written or (self._is_first_rank and not is_unchanged), result
+        # A full disk cuts a save short as a kill does.
+        is_killed |= shutil.disk_usage(self._work.paths(self._allocation)[0]).free < FULL_BYTES
         ended_unix_s = result.ended_unix_s or saves.now_s
-        doubtful_s = ended_unix_s - (1 if is_killed else saves.quiet_s)
+        # A short interval does not shorten the time from an exception to the exit.
+        doubtful_s = ended_unix_s - (1 if is_killed else QUIET_S)
         if self._stop_unix_s <= ended_unix_s + POLL_S_MIN:
             doubtful_s = self._stop_unix_s
         if result.timed_out:
             limit_unix_s = self._started_unix_s + (self._allocation.spec.time_limit_s or math.inf)
             doubtful_s = min(doubtful_s, max(limit_unix_s, ended_unix_s - self._allocation.spec.stop_grace_s - 1))
         # A kill closes the files, so a truncated save looks complete while the wrapper script continues.
-        is_reported = is_killed and not (result.signal or result.timed_out) and self._stop_unix_s == math.inf
-        if is_reported:
+        if is_killed and not (result.signal or result.timed_out) and self._stop_unix_s == math.inf:
             doubtful_s = ended_unix_s - CLEANUP_S
         final = saves.complete_at_exit(doubtful_s, has_chosen=not is_killed, declared=self._patterns)
-        if final is None and is_reported and saves.changed_s > doubtful_s:
+        has_seemed_complete = self._newest is not None and self._newest[0].state == saves.state
+        if final is None and has_seemed_complete and saves.changed_s > doubtful_s:
             result = replace(result, doubtful_since_unix_s=saves.changed_s)
         return final, is_written or self._is_first_rank, result
 

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from scheduler.executor.saves import Mode, Saves
+from scheduler.executor.saves import Mode, Received, Saves
 
 QUIET_S = 5.0
 POLL_S = 0.02
@@ -167,3 +167,77 @@ def test_one_long_pause_does_not_show_the_order_after_missed_operations(is_align
         for _ in range(3):
             saves.advance(saves.now_s + 0.01)
     assert (saves.complete() is not None) == is_aligned
+
+
+def put(saves: Saves, name: str, size_bytes: int, *, is_atomic: bool = False) -> None:
+    """Write a file at once."""
+    path = "staged" if is_atomic else name
+    if is_atomic or name not in saves.received:
+        saves.create(path)
+    saves.write(path, size_bytes, None)
+    saves.close(path)
+    if is_atomic:
+        saves.rename(path, name)
+
+
+def counts_after_failure(saves: Saves, *declared: str, has_chosen: bool = True) -> bool:
+    saves.advance(saves.now_s + POLL_S)
+    doubtful_s = saves.now_s - (QUIET_S if has_chosen else 0)
+    return saves.complete_at_exit(doubtful_s, has_chosen=has_chosen, declared=declared) is not None
+
+
+@pytest.mark.parametrize(
+    ("former_bytes", "size_bytes", "counts"),
+    [(0, 2, True), (2, 3, True), (10**6, 10**6, True), (3, 2, False), (0, 400, False), (10**5, 10**6, False)],
+)
+def test_write_in_place_before_a_failure_needs_its_former_size(former_bytes: int, size_bytes: int, counts: bool):
+    saves = Saves(QUIET_S, 0.0, lambda _: True, {"model": Received(former_bytes, 0)} if former_bytes else {})
+    put(saves, "model", size_bytes)
+    assert counts_after_failure(saves, "model") == counts
+
+
+@pytest.mark.parametrize("has_config", [False, True])
+@pytest.mark.parametrize(
+    ("size_bytes", "declared", "has_chosen", "counts"),
+    [
+        (10**6, ["model", "optimizer"], True, False),
+        (10**6, ["*"], True, False),
+        (10**6, ["model", "log"], True, True),
+        (2, ["model", "optimizer"], True, False),
+        (2, ["*"], False, False),
+    ],
+)
+def test_first_save_before_a_failure_needs_all_declared_files(
+    has_config: bool, size_bytes: int, declared: list[str], has_chosen: bool, counts: bool
+) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, logs={"log"})
+    if has_config:
+        replace(saves, "config", 60)
+    put(saves, "model", size_bytes, is_atomic=True)
+    assert counts_after_failure(saves, *declared, has_chosen=has_chosen) == counts
+
+
+@pytest.mark.parametrize(("size_bytes", "counts"), [(2, True), (200, False)])
+def test_first_save_of_a_few_bytes_in_place_may_lack_a_declared_file(size_bytes: int, counts: bool) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True)
+    for name in ("step", "best"):
+        put(saves, name, size_bytes)
+    assert counts_after_failure(saves, "step", "best", "result") == counts
+
+
+def test_two_writes_in_one_batch_do_not_hide_that_a_file_has_shrunk() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, {"model": Received(100, 0)})
+    for _ in range(2):  # The observer sees only the final size.
+        put(saves, "model", 50)
+    assert not counts_after_failure(saves, "model")
+
+
+def test_appended_file_that_was_rewritten_is_no_log_again() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True)
+    saves.create("model")
+    for is_log in (True, False):
+        for part in range(30):
+            saves.write("model", part + 1, 1 if part else None)
+            saves.close("model")
+            saves.advance(saves.now_s + 1)
+        assert ("model" in saves.logs) == is_log
