@@ -66,7 +66,7 @@ def separate_checkpoint(record: TaskRecord) -> Checkpoint | None:
 def checkpoint_problem(job: Job, index: int) -> str:
     """Return the reason why a running task has no newer checkpoint, or ""."""
     report = job.conditions.get(index, NO_CONDITION).checkpoint or CheckpointReport()
-    if not report.problem and report.latest not in (None, job.task(index).checkpoint):
+    if not (report.problem or report.is_minor) and report.latest not in (None, job.task(index).checkpoint):
         return "the other ranks have not stored their files of the same save"
     return report.problem
 
@@ -86,17 +86,42 @@ def on_report(fx: Effects, job: Job, node: str, id_: AllocationId, report: Check
         _adopt(fx, job, _reported_checkpoints(job, _writers(job, id_.index)))
 
 
-def _reported_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint]:
+def _reported_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint | None]:
     """Return the running members' newest checkpoints if they belong to the same save, or else {}."""
     reports = {index: job.conditions.get(index, NO_CONDITION).checkpoint or CheckpointReport() for index in members}
-    if len(reports) > 1 and not _is_one_save(job, list(reports.values())):
-        return {}
     for index, report in reports.items():
         record = job.task(index)
         own = [checkpoint for checkpoint in _recorded(record) if checkpoint.attempt == record.attempt]
         if report.latest != max(own, key=_order, default=None):  # A delayed report describes an earlier state.
             return {}
-    return {index: report.latest for index, report in reports.items() if report.latest is not None}
+    checkpoints = _drop_logs(job, reports)
+    return checkpoints if len(reports) == 1 or _is_one_save(job, list(reports.values())) else {}
+
+
+def _drop_logs(job: Job, reports: dict[int, CheckpointReport]) -> dict[int, Checkpoint | None]:
+    """Return the checkpoints to adopt, with None for each rank whose only write was no part of the saves of rank 0.
+
+    The report of such a rank is replaced with one that has no checkpoint.
+    """
+    (leader, first), *others = reports.items()
+    checkpoints = {index: report.latest for index, report in reports.items() if report.latest is not None}
+    quiet = quiet_s(job.spec.files.checkpoint_interval_s)
+    has_resumed = job.spec.files.checkpoint_of(leader) or _has_earlier(job, leader, _recorded(job.task(leader)))
+    dropped: dict[int, None] = {}
+    for index, report in others:
+        own = job.task(index).checkpoint
+        if not report.is_minor or job.spec.files.checkpoint_of(index) or _has_earlier(job, index, [own] if own else []):
+            continue
+        # A rank that is only one save behind may be about to follow.
+        is_behind = first.number > 2 or (first.number == 2 and report.until_unix_s >= first.since_unix_s + quiet / 2)
+        is_before = first.number < 2 and first.since_unix_s >= report.since_unix_s + quiet
+        if report.latest and (has_resumed or (first.latest and (is_behind or is_before))):
+            reports[index], dropped[index] = replace(report, latest=None), None
+    return {**checkpoints, **dropped}
+
+
+def _has_earlier(job: Job, index: int, checkpoints: Iterable[Checkpoint]) -> bool:
+    return any(checkpoint.attempt < job.task(index).attempt for checkpoint in checkpoints)
 
 
 def _is_one_save(job: Job, reports: Sequence[CheckpointReport]) -> bool:
@@ -137,20 +162,21 @@ def _discard_doubtful(fx: Effects, job: Job, index: int, result: Result | None) 
             _record(fx, job, member, next(iter(trusted), None), spare=None)
 
 
-def _exit_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint]:
+def _exit_checkpoints(job: Job, members: Sequence[int]) -> dict[int, Checkpoint | None]:
     """Return the members' last checkpoints if all have exited, and these belong to the same save, or else {}."""
-    reports, savers = {}, []
+    reports, results = {}, {}
     for index in members:
         if (result := _latest_result(job.task(index))) is None:
             return {}
         reports[index] = result.checkpoint or _report_of_older_node(job, index, result)
         if reports[index].latest is None and not result.unwritten:
             return {}
-        if reports[index].latest is not None or job.task(index).checkpoint is not None:
-            savers.append(result)
+        results[index] = result
+    checkpoints = _drop_logs(job, reports)
+    savers = [result for index, result in results.items() if checkpoints.get(index, job.task(index).checkpoint)]
     if len(savers) > 1 and not (all(map(_has_saved, savers)) or _is_one_save(job, list(reports.values()))):
         return {}
-    return {index: report.latest for index, report in reports.items() if report.latest is not None}
+    return checkpoints
 
 
 def _report_of_older_node(job: Job, index: int, result: Result) -> CheckpointReport:
@@ -182,7 +208,7 @@ def on_final(fx: Effects, job: Job, index: int) -> None:
         _record(fx, job, index, None if record.state is State.SUCCEEDED else record.checkpoint, spare=None)
 
 
-def _adopt(fx: Effects, job: Job, checkpoints: Mapping[int, Checkpoint]) -> None:
+def _adopt(fx: Effects, job: Job, checkpoints: Mapping[int, Checkpoint | None]) -> None:
     for index, checkpoint in checkpoints.items():
         former = job.task(index).checkpoint
         if checkpoint != former:

@@ -2,6 +2,7 @@
 
 import os
 import random
+import shutil
 from pathlib import Path
 
 import pytest
@@ -272,6 +273,32 @@ def test_save_before_a_wrapper_reports_a_kill_does_not_count(
 
 
 @with_shell
+def test_short_interval_does_not_trust_the_pause_between_an_exception_and_the_exit(shell: Shell) -> None:
+    job, (run,) = start(shell, "--checkpoint-every", "1s", "--retries", 1, hosts=1)
+    for text in ("whole", "cut"):
+        write(shell, run, model=text)
+        shell.advance(3)
+    exit_with(shell, run, exit_code=1)
+    assert files(shell, running(shell, job, after=[run])[0]) == {"model": "whole"}
+
+
+@with_shell
+def test_reported_kill_keeps_an_earlier_save_that_was_stored_after_the_last_write(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    job = shell.submit("--artifact", "*.pt", "--checkpoint-every", "60s", "--retries", 1, "--", "work")
+    (run,) = running(shell, job)
+    write(shell, run, model_pt=1, optimizer_pt=1)
+    eventually("a checkpoint is stored", lambda: shell.advance(1) or "checkpoint" in shell.task(job))
+    write(shell, run, model_pt=2, optimizer_pt=2)
+    shell.advance(10)
+    write(shell, run, model_pt=3)
+    with (directory(shell, run) / "staged").open("w"):
+        shell.advance(70)
+        exit_with(shell, run, exit_code=137)
+        assert files(shell, running(shell, job, after=[run])[0]) == {"model.pt": "2", "optimizer.pt": "2"}
+
+
+@with_shell
 def test_failed_job_with_sync_offers_its_last_trusted_checkpoint(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     submitted = shell.ok("submit", "--image", "busybox", "--sync", "--artifact", "model", *EVERY, "--", "work")
@@ -404,13 +431,13 @@ def test_cancelled_job_keeps_its_newest_checkpoint(shell: Shell, is_running: boo
     older = shell.task(job)["checkpoint"]
     write(shell, run, model=2)
     shell.advance(30)
-    write(shell, run, model="trunc")
-    if not is_running:
-        shell.ok("job", "hold", job)
-        shell.ok("job", "requeue", job)
-        shell.wait_for_task(job, "pending")
-    shell.ok("job", "cancel", job)
-    shell.advance(15)
+    with (directory(shell, run) / "model").open("w"):
+        if not is_running:
+            shell.ok("job", "hold", job)
+            shell.ok("job", "requeue", job)
+            shell.wait_for_task(job, "pending")
+        shell.ok("job", "cancel", job)
+        shell.advance(15)
     assert older not in archives(shell)
     warnings = shell.ok("job", "download", job, tmp_path, *INCOMPLETE).err
     assert (f"checkpoint-{job}" in warnings) == is_running
@@ -450,6 +477,53 @@ def test_rank_without_own_checkpoint_follows_rank_0(shell: Shell, option: tuple,
         exit_with(shell, runs[0], exit_code=3)
         runs = running(shell, job, 2, after=runs)
         assert [files(shell, run)["model"] for run in runs] == [str(step), "own" if has_own else str(step)]
+
+
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@with_shell
+def test_rank_that_writes_a_log_once_follows_rank_0(shell: Shell, option: tuple) -> None:
+    job, runs = start(shell, *option, "--nodes", 2, "--retries", 9, "--restart-backoff-max", "1s", hosts=4, tasks=2)
+    write(shell, runs[0], config=1)
+    for step, has_saved in ((1, True), (1, False), (2, True)):
+        write(shell, runs[1], started=step)
+        shell.advance(30)
+        if has_saved:
+            write(shell, runs[0], model=step)
+        if option == EVERY and step == 1:
+            shell.advance(30)
+            runs = fail_host(shell, job, runs) if has_saved else requeue(shell, job, runs)
+        else:
+            exit_with(shell, runs[0], exit_code=1)
+            runs = running(shell, job, 2, after=runs)
+        assert [files(shell, run).get("model") for run in runs] == [str(step)] * 2
+
+
+def requeue(shell, job, runs):
+    shell.ok("job", "requeue", job)
+    return running(shell, job, len(runs), after=runs)
+
+
+@with_shell
+def test_slow_shards_are_no_checkpoint_but_a_series_that_outlasts_the_interval_is(shell: Shell) -> None:
+    job, (run,) = start(shell, "--checkpoint-every", "60s", hosts=1)
+    for shard in range(40):
+        save(shell, run, 1, [f"shard{shard}"])
+        shell.advance(2)
+        assert shard > 28 or "checkpoint" not in shell.task(job)
+    assert "checkpoint" in shell.task(job)
+
+
+@with_shell
+def test_write_before_a_failure_on_a_full_disk_is_skipped_and_named(shell: Shell, monkeypatch) -> None:
+    job, (run,) = start(shell, "--resume", "--retries", 1, hosts=1)
+    write(shell, run, model="")
+    usage = shutil.disk_usage
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda path: usage(path)._replace(free=0) if path.name == run.name else usage(path)
+    )
+    exit_with(shell, run, exit_code=1)
+    assert files(shell, running(shell, job, after=[run])[0]) == {}
+    assert "model may have been incomplete" in shell.ok("events", job).out
 
 
 @with_shell
