@@ -146,7 +146,7 @@ class JobCommand(click.Command):
     allow_interspersed_args = False
     accepts_image_argument = True
     only_in_full_help: tuple[str, ...] = (
-        "env_file", "each_line", "timezone", "overlap", "missed", "from_service", "rerun", "pip", "node_api", "ca_file",
+        "env_file", "each_line", "timezone", "overlap", "missed", "from_service", "pip", "node_api", "ca_file",
     )  # fmt: skip
     """The common and command-specific options that the short help omits."""
     also_in_short_help: tuple[str, ...] = ("each_row", "upload", "artifact", "retries", "chdir")
@@ -182,7 +182,7 @@ class JobCommand(click.Command):
 class SubmitCommand(JobCommand):
     """A command for batch jobs, which rarely need ports or volumes."""
 
-    only_in_full_help = (*JobCommand.only_in_full_help, "publish", "volume")
+    only_in_full_help = (*JobCommand.only_in_full_help, "publish", "volume", "no_resume", "start_from", "every")
     also_in_short_help = (*JobCommand.also_in_short_help, "dependency", "checkpoint_every")
 
 

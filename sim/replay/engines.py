@@ -113,7 +113,7 @@ WITHOUT_EFFECT = (
     | _features("safety", "final_removal")
     | _features("policy", "services service_users freeze resize bursting stop_grace_max_s service_stop_grace_max_s")
     | _features("policy", "python_image python_index nesting builder_image user_images_bytes_max")
-    | _features("policy", "schedule_lost_grace_s rebalance_moves_per_hour reserve_usage strict")
+    | _features("policy", "schedule_lost_grace_s rebalance_moves_per_hour reserve_usage strict public_queue")
     | _features("power", "boot_timeout_s retry_s pack keep_sessions keep_leader")
 )
 _DEFAULT_CONFIG = SchedulerConfig()

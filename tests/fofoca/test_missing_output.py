@@ -20,7 +20,7 @@ def test_missing_output_raises_an_error_unless_it_is_accepted():
     agents = Agents([], None)
     operations = Operations(SimpleNamespace(call=call, agents=lambda: agents))
     with pytest.raises(IncompleteResults, match=r"job 7 is missing: rotated; n3 is off\. .*accept_risks"):
-        next(operations.logs(7, 0, "stdout"))
+        next(operations.logs(7, 0, "stdout", None, None))
     agents.accepted_risks = ["missing-results"]
     with pytest.warns(ClusterWarning, match="is missing"), pytest.raises(StopIteration, match="rest"):
-        next(operations.logs(7, 0, "stdout"))
+        next(operations.logs(7, 0, "stdout", None, None))

@@ -105,7 +105,7 @@ def test_pipe_keeps_released_order_and_columns(fofoca):
 @pytest.mark.parametrize("options", [(), ("--tail", "1")])
 def test_logs_report_failed_node_once_and_print_other_tasks(fofoca, agent, options):
     tasks = [{"index": index, "state": "succeeded", "node": "n1" if index == 3 else "n2"} for index in range(5)]
-    agent.prepare("GET", "/v1/jobs/7", {"id": 7, "counts": {"succeeded": 5}, "tasks": tasks})
+    agent.prepare("GET", "/v1/jobs/7", {"id": 7, "counts": {"succeeded": 5}, "tasks": tasks, "runs": []})
     agent.prepare("GET", "/v1/jobs/7/logs", ApiResponse(200, {"x-ended": "1"}, b"done\n"))
     result = fofoca("logs", "7", "--stdout", *options)
     assert result.err == "fofoca: Node n2 is unreachable, so the output of tasks 0-2,4 is missing.\n"

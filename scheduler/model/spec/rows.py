@@ -1,6 +1,6 @@
 """The table of an array that has one task for each row. `scheduler/model/array_rows.py` applies it to the tasks."""
 
-from msgspec import UNSET, UnsetType
+from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
 from scheduler.model.resources import Resources
@@ -34,7 +34,7 @@ class Rows(Part, frozen=True):
         return dict(zip(self.columns, self.values[index - 1], strict=True))
 
 
-class RowSize(Part, frozen=True, kw_only=True):
+class RowSize(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     """The resources of some rows, of which `row` is the first. An unset time limit is the job's."""
 
     row: int
@@ -43,7 +43,7 @@ class RowSize(Part, frozen=True, kw_only=True):
     time_limit_s: float | UnsetType | None = UNSET
 
 
-class RowSizes(Part, frozen=True):
+class RowSizes(Struct, frozen=True, gc=False, omit_defaults=True):
     """The sizes in a sweep, smallest first. Task N has `sizes[numbers[N - 1]]`."""
 
     sizes: tuple[RowSize, ...] = ()

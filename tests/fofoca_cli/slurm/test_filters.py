@@ -25,7 +25,8 @@ def ended(monkeypatch: pytest.MonkeyPatch) -> list[str]:
     job = {"id": 7, "name": "fit", "owner": "ana", "state": "running", "asked": JOB_SPEC, "home": "n1", "waits_for": ""}
     job |= {"submitted_unix_s": 1.0, "started_unix_s": 1.0, "listed": [], "why": ""}
     requests: list[str] = []
-    monkeypatch.setattr(AgentClient, "jobs", lambda self, **query: [job])
+    for method in ("jobs", "with_colleagues"):
+        monkeypatch.setattr(AgentClient, method, lambda self, **query: [job])
     monkeypatch.setattr(AgentClient, "request", lambda self, method, path, body=None: requests.append(path))
     monkeypatch.setattr(squeue, "current_user", lambda: "ana")
     return requests

@@ -333,7 +333,8 @@ def test_pending_jobs_show_start_time_expected_by_queue(
         for id_, reason, begin in ((1001, "resources", 0), (2001, "priority", 0), (3001, "begin", now + 5000))
     ]
     queue = {"jobs": [{"job": 1001, "start_in_s": 1000.0}, {"job": 2001, "start_in_s": None}]}
-    monkeypatch.setattr(AgentClient, "jobs", lambda self, **_: [dict(document) for document in waiting])
+    for method in ("jobs", "with_colleagues"):
+        monkeypatch.setattr(AgentClient, method, lambda self, **_: [dict(document) for document in waiting])
     responses = {"/v1/queue": queue, "/v1/queue/starts?ids=2001": {"status": "off", "jobs": []}}
     monkeypatch.setattr(AgentClient, "get_once", lambda self, request: responses[request.target])
     monkeypatch.setenv("SLURM_TIME_FORMAT", "%s")

@@ -134,6 +134,7 @@ class FakeJobs:
         self.blocking_services = lambda job, now: {}
         self.allocatable_where = lambda constraints: {}
         self.schedule_definitions = lambda owner: []
+        self.workflow_jobs = lambda workflow: []
         self.cluster_settings = ClusterSettings()
         policy = JobPolicy(SchedulerConfig(), self.cluster_settings, WallClock())
         self.partition_groups = policy.partition_groups

@@ -215,7 +215,7 @@ async def test_artifacts_of_a_multi_node_script_get_a_warning(cluster, nodes):
     async with cluster["n1"].client() as client:
         accepted = (await client.post("/v1/jobs", json=body)).json()
     assert "id" in accepted, accepted
-    assert any(warning.startswith("--artifact") for warning in accepted.get("warnings", [])) == (nodes > 1)
+    assert any("first node are stored" in warning for warning in accepted.get("warnings", [])) == (nodes > 1)
 
 
 @pytest.mark.parametrize("owner", ["olga", "ana"])

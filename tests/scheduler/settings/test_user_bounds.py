@@ -30,7 +30,7 @@ HOLD_NOTHING = """
     include-node internal
     dependency begin hold kill-on-invalid-dep job-label near apart prefer-near prefer-apart per-node spread
     prefer-spread notify mail-user mail-type chdir output error input open-mode rate-in rate-out disk-limit cores
-    restart-backoff restart-backoff-max resume api-access each-row each-line"""
+    restart-backoff restart-backoff-max resume checkpoint-log api-access each-row each-line"""
 
 
 def test_manual_names_the_bound_of_every_option_that_holds_something():
