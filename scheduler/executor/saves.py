@@ -385,7 +385,8 @@ class Saves:
         save = [write for write in self._save.values() if not (write.is_new and write.removed)]
         previous = self._previous if self._saves else self._received_with(save)
         is_known = all(write.is_new or write.name in previous for write in save)
-        has_all = all(name in self._save for name, count in previous.items() if count > 1)
+        is_second = any(write.count == 2 for write in save)  # It is still unknown which names never recur.
+        has_all = all(name in self._save for name, count in previous.items() if count > 1 or is_second)
         return bool(save) and len(save) == len(previous) and is_known and has_all
 
     def _received_with(self, save: list[_Write]) -> dict[str, int]:

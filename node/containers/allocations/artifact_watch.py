@@ -57,6 +57,10 @@ class ArtifactWatch:
         self._searched, self._searched_s = set[str](), 0.0
         self._add("")
 
+    @property
+    def is_blind(self) -> bool:
+        return self._descriptor < 0
+
     def close(self) -> None:
         if self._descriptor >= 0:
             os.close(self._descriptor)

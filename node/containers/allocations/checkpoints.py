@@ -364,6 +364,9 @@ class Checkpointer:
         saves = self._saves
         self._poll((), is_paused=True)
         snapshot = self._snapshot(self._scan())
+        scanned = (each.saved for state, each in self._candidates.values() if state == saves.state)
+        if self._watch is not None and self._watch.is_blind and snapshot.saved not in scanned:
+            saves.lose_order()
         for name in saves.open_names:
             saves.close(name)
         self._obstacle = saves.obstacle()

@@ -232,6 +232,14 @@ def test_two_writes_in_one_batch_do_not_hide_that_a_file_has_shrunk() -> None:
     assert not counts_after_failure(saves, "model")
 
 
+def test_new_file_does_not_stand_in_for_one_that_the_second_save_lacks() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True)
+    for name, pause_s in (("model", 0), ("optimizer", 60), ("model", 0)):
+        replace(saves, name, pause_s)
+    put(saves, "optimizer.new", 0)
+    assert not counts_after_failure(saves, "*")
+
+
 def test_appended_file_that_was_rewritten_is_no_log_again() -> None:
     saves = Saves(QUIET_S, 0.0, lambda _: True)
     saves.create("model")

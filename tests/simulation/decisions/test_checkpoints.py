@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from node.agent.data_directory import DataDirectory
+from node.containers.allocations import artifact_watch
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -296,6 +297,17 @@ def test_reported_kill_keeps_an_earlier_save_that_was_stored_after_the_last_writ
         shell.advance(70)
         exit_with(shell, run, exit_code=137)
         assert files(shell, running(shell, job, after=[run])[0]) == {"model.pt": "2", "optimizer.pt": "2"}
+
+
+@with_shell
+def test_half_save_does_not_count_if_the_kernel_refuses_to_watch(shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(artifact_watch._libc, "inotify_init1", lambda _: -1)
+    job, (run,) = start(shell, "--resume", "--retries", 1, hosts=1)
+    write(shell, run, model=1, optimizer=1)
+    shell.advance(30)
+    write(shell, run, model=22)
+    exit_with(shell, run, exit_code=1)
+    assert files(shell, running(shell, job, after=[run])[0]) == {"model": "1", "optimizer": "1"}
 
 
 @with_shell
