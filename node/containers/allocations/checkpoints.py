@@ -354,8 +354,9 @@ class Checkpointer:
             is_settled = self._allocation.spec.gang is None or final.until_s - final.since_s >= self._saves.quiet_s
             return replace(result, checkpoint=report, unwritten=not is_written, settled=is_settled)
         report = await self._with_earlier_save(report, result)
-        if final is None and report.latest is None:
-            reason = "may have been incomplete at the exit (exit with 75 after a complete save)"
+        has_save = report.latest is not None and self._newest is not None and self._newest[0].state  # 0 has only logs.
+        if final is None and not has_save:
+            reason = "may have been incomplete at the exit (exit code 75 confirms a save)"
             report = replace(report, warning=_advice(self._obstacle[0], reason))
         return replace(result, checkpoint=report, has_open_file=True)
 
@@ -413,6 +414,6 @@ class Checkpointer:
 def _advice(name: str, reason: str) -> str:
     name = printable(name)[-100:]
     return (
-        f"{name} {reason}. If it is a log, add --checkpoint-log {shlex.quote(name)}. "
-        "Otherwise write each save under temporary names and rename them, or pause between saves."
+        f"{name} {reason}. Rename each save into place, or pause between saves. "
+        f"If the file is a log, add --checkpoint-log {shlex.quote(name)}."
     )

@@ -311,6 +311,17 @@ def test_half_save_does_not_count_if_the_kernel_refuses_to_watch(shell: Shell, m
 
 
 @with_shell
+def test_rejected_save_is_named_although_a_log_was_stored(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, "--checkpoint-log", "metrics", "--retries", 1, hosts=1)
+    write(shell, run, metrics=1)
+    eventually("the log is stored", lambda: shell.advance(5) or "checkpoint" in shell.task(job))
+    write(shell, run, model="x" * 1000)
+    exit_with(shell, run, exit_code=1)
+    assert files(shell, running(shell, job, after=[run])[0]) == {"metrics": "1"}
+    assert "model may have been incomplete" in shell.ok("events", job).out
+
+
+@with_shell
 def test_failed_job_with_sync_offers_its_last_trusted_checkpoint(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     submitted = shell.ok("submit", "--image", "busybox", "--sync", "--artifact", "model", *EVERY, "--", "work")
