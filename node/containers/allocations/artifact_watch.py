@@ -51,7 +51,7 @@ class ArtifactWatch:
         self._patterns = patterns
         self._logs = logs
         self._saves = saves
-        self._descriptor = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
+        self._descriptor: int = _libc.inotify_init1(os.O_NONBLOCK | os.O_CLOEXEC)
         self._watched: dict[int, str] = {}
         self._samples: dict[str, tuple[int, bytes]] = {}
         self._searched, self._searched_s = set[str](), 0.0
