@@ -12,10 +12,11 @@ needs = ["train"]
 command = "find . -name '*.score' | wc -l > count"
 FLOW
 fofoca submit --sync --wait --file flow.toml >&2
-cat count
+cat 1.score count
 
 # Files differ: The second copies of the results returned too.
 # Changed in 0.11: A step received each result of an array twice.
 # Output:
+# = 1
 # - 4
 # + 2
