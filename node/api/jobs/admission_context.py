@@ -133,6 +133,8 @@ def check_output_files(context: RequestContext, spec: JobSpec) -> None:
     if is_shared and shared_directory.uses_temporary([script.directory]):
         kept.append(script.directory)
     files = {"output": script.stdout or ("" if script.has_text else os.devnull), "error": script.stderr}
+    if spec.files.has_work_directory:  # Such a job does not depend on the submitter's directory.
+        files = {option: name for option, name in files.items() if os.path.isabs(name)}
     if lost := lost_output(script.directory, files, kept):
         option, explanation = lost
         field = "script.stdout" if option == "output" else "script.stderr"

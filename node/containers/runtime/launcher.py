@@ -68,6 +68,8 @@ def _session_fields(spec: ContainerSpec, session: Session) -> Iterator[str]:
         yield "a"
     if session.writes_directly:
         yield "D"
+    if session.may_omit_output:
+        yield "O"
     if spec.login is not None:
         yield "L"
     if spec.script in (HOLD, SLEEP_SCRIPT) or PLACEHOLDER_SCRIPT in spec.argv:

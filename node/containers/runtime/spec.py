@@ -128,6 +128,8 @@ class Session:
     """The job's label for the final output line when it is stopped, such as `JOB 1001 ON n1`. "" omits the line."""
     writes_directly: bool = False
     """Whether the command writes to regular output files itself, even without the login profile."""
+    may_omit_output: bool = False
+    """Whether the command also starts if an output file outside its work directory cannot be opened."""
 
     @property
     def has_separate_stderr(self) -> bool:

@@ -42,6 +42,23 @@ def test_output_files_follow_options_and_are_written_while_job_runs(ana: User) -
     assert (ana.home / "job.sh.e").read_text() == "err\n"
 
 
+def test_script_in_a_work_directory_needs_no_writable_directory(ana: User) -> None:
+    ana.write("job.sh", "#!/bin/sh\n#SBATCH --output=logs/out\necho hi | tee made\n")
+    steps = '[jobs.a]\nscript = "job.sh"\n[jobs.b]\nneeds = "a"\ncommand = "cp logs/out seen"\n'
+    (ana.home / "project").mkdir()
+    shutil.chown(ana.home / "project", ana.name)
+    ana.write("project/flow.toml", steps)
+    done = ana.shell(f"cd project && mv ../job.sh . && fofoca submit {' '.join(SMALL)} --sync --wait --file flow.toml")
+    assert done.code == 0, done.err
+    assert [(ana.home / "project" / name).read_text() for name in ("logs/out", "seen")] == ["hi\n"] * 2
+    assert ana("logs", done.out.split()[0]).out == "hi\n"
+    job = ana("submit", *SMALL, "--artifact", "made", "--chdir", "/usr", "-o", "out", "project/job.sh").out.strip()
+    ana.fofoca.ok("wait", job)
+    logs = ana("logs", job)
+    assert "hi\n" in logs.out
+    assert "/usr/out" in logs.out + logs.err
+
+
 def test_gang_runs_script_once(ana: User) -> None:
     ran = ana.run('echo "$SLURM_JOB_NODELIST $SLURM_NNODES"', "--nodes", "2")
     assert ran.code == 0

@@ -2,6 +2,7 @@
 
 import json
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
@@ -113,3 +114,13 @@ def test_python_client_submits_the_same_job(shell: Shell, monkeypatch) -> None:
     monkeypatch.setenv("PATH", "")
     with pytest.raises(WorkflowError, match=r"jobs\.a: A batch script needs the `fofoca` command"):
         client.submit_workflow(ana.home / "project/flow.toml")
+
+
+@with_shell
+def test_script_with_a_work_directory_can_be_submitted_from_a_private_one(shell: Shell) -> None:
+    ana = start(shell, "")
+    submit = "fofoca submit --chdir /private {} project/mpi.sh"
+    with patch("node.base.notation.output_paths.PRIVATE_DIRECTORIES", ("/private",)):
+        assert "would be lost" in ana.run(submit.format("")).err
+        assert "would be lost" in ana.run(submit.format("--artifact out --output /private/out")).err
+        ana.output(submit.format("--artifact out"))

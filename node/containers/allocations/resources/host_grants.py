@@ -8,10 +8,13 @@ import os
 import time
 from collections.abc import Awaitable, Callable, Collection, Sequence
 from dataclasses import replace
+from fnmatch import fnmatchcase
+from pathlib import PurePosixPath
 
 import msgspec
 import trio
 
+from fofoca.sync_manifest import MANIFEST
 from node.base import lab_hints
 from node.config.host import HOME_DIRECTORIES, LOGIN, SANDBOX, HostSection
 from node.containers.allocations.resources.allowances import NotAllowed
@@ -30,6 +33,7 @@ from scheduler.model.gang_members import runs_script
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.spec.networking import HOST_NETWORK, SHARED, Networking
 from scheduler.model.spec.script import Script
+from scheduler.model.spec.transfers import WORK_TARGET
 from scheduler.model.spec.user import HOST, HOST_IMAGE, PLAIN_SCRIPTS, SCRIPTS, HostUser
 from scheduler.model.task import Allocation
 
@@ -181,14 +185,24 @@ class HostGrants(msgspec.Struct, frozen=True):
         directory = script.directory or user.home
         values = file_values(allocation, self.node)
 
-        def path(pattern: str) -> str:
+        files = allocation.spec.files
+        is_copy = MANIFEST in files.artifacts
+
+        def path(pattern: str, artifacts: Sequence[str] = ()) -> str:
             if not pattern:
                 return ""
-            return os.path.join(directory, expand_file_pattern(pattern, values))
+            name = expand_file_pattern(pattern, values)
+            relative = PurePosixPath(os.path.normpath(name))
+            is_inside = not relative.is_absolute() and ".." not in relative.parts
+            # Any other file in a work directory would be deleted with it.
+            if is_inside and (is_copy or any(_is_stored(relative, artifact) for artifact in artifacts)):
+                return f"{WORK_TARGET}/{relative}"
+            return os.path.join(directory, name)
 
         def output_path(pattern: str) -> str:
             is_written_elsewhere = values["n"] != "0" and is_shared_file(pattern)
-            return f"{path(pattern)}.{values['n']}" if is_written_elsewhere else path(pattern)
+            name = path(pattern, files.artifacts)
+            return f"{name}.{values['n']}" if is_written_elsewhere else name
 
         output = script.stdout or (default_output(allocation) if script.has_text else script.stderr)
         if not runs_script(allocation):
@@ -204,6 +218,7 @@ class HostGrants(msgspec.Struct, frozen=True):
             stderr=output_path(script.stderr),
             append=script.append,
             writes_directly=self.settings.direct_output,
+            may_omit_output=files.has_work_directory and not any(map(os.path.isabs, (output, script.stderr))),
             label=f"JOB {values['j']} ON {self.node}" if output else "",
         )
 
@@ -219,6 +234,13 @@ class HostGrants(msgspec.Struct, frozen=True):
         }
         text = ",".join(name for name, offered in supported.items() if offered)
         return {HOST: text} if text else {}
+
+
+def _is_stored(path: PurePosixPath, artifact: str) -> bool:
+    """Return whether an artifact's pattern matches a path or one of its parents."""
+    parts = PurePosixPath(artifact).parts
+    pairs = zip(path.parts, parts, strict=False)
+    return len(parts) <= len(path.parts) and all(name == part or fnmatchcase(name, part) for name, part in pairs)
 
 
 def _default_directory(home: str) -> str:

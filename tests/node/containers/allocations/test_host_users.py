@@ -14,6 +14,7 @@ import trio
 from starlette.datastructures import Headers
 
 from cluster import KeyRing
+from fofoca.sync_manifest import MANIFEST
 from node.api.framework.auth import ACCOUNT, LOCAL_UID, Authenticator
 from node.base.errors import InvalidConfig, NotPermitted
 from node.base.notation.task_ranges import element_number
@@ -33,6 +34,7 @@ from node.images.stack import ImageStack
 from node.security.tokens import Role
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.resources import Resources
+from scheduler.model.spec.files import Files
 from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.script import Script
 from scheduler.model.spec.user import HostUser
@@ -71,6 +73,25 @@ async def granted(of: Allocation, settings: HostSection | None = None, **fields:
     )
     grants = HostGrants("n2", settings or HostSection(), SameAccounts(), fetch, "/run/fofoca", **fields)
     return await grants.add(container, of)
+
+
+@pytest.mark.parametrize(
+    ("artifact", "stdout", "expected"),
+    [
+        (MANIFEST, "", "/run/work/slurm-1001.out"),
+        (MANIFEST, "./logs/%j", "/run/work/logs/1001"),
+        (MANIFEST, "../out", "/srv/p/../out"),
+        (MANIFEST, "/data/out", "/data/out"),
+        ("l*", "logs/%j", "/run/work/logs/1001"),
+        ("model", "", "/srv/p/slurm-1001.out"),
+    ],
+)
+async def test_output_file_is_in_the_work_directory_if_it_returns(artifact: str, stdout: str, expected: str) -> None:
+    script = Script(text=TEXT, directory="/srv/p", stdout=stdout, stdin="in")
+    session = (await granted(allocation(script=script, files=Files(artifacts=(artifact,))))).session
+    assert session is not None
+    assert (session.stdout, session.stdin) == (expected, "/run/work/in" if artifact == MANIFEST else "/srv/p/in")
+    assert session.may_omit_output == (stdout != "/data/out")
 
 
 async def test_script_starts_only_after_srun_is_installed(autojump_clock) -> None:

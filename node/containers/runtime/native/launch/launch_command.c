@@ -27,7 +27,7 @@ enum { JOIN_SESSION_KEYRING = 1 }; /* from <linux/keyctl.h>, which musl lacks */
 static struct {
     uid_t uid;
     gid_t gid, groups[GROUPS_MAX];
-    int group_count, umask, append, login, writes_directly, is_placeholder;
+    int group_count, umask, append, login, writes_directly, may_omit_output, is_placeholder;
     int has_report; /* whether REPORT_FD is open */
     const char *directory, *input, *output, *errors;
     char **environment, **command;
@@ -117,6 +117,9 @@ static void read_file(const char *path) {
             case 'D':
                 self.writes_directly = 1;
                 break;
+            case 'O':
+                self.may_omit_output = 1;
+                break;
             case 'L':
                 self.login = 1;
                 break;
@@ -148,15 +151,35 @@ static void enter_directory(void) {
     }
 }
 
+static const char WORK_DIRECTORY[] = "/run/work/"; /* WORK_TARGET in scheduler/model/spec/transfers.py */
+
+/* A work directory has only the job's inputs, so it can lack the directory of an output file. */
+static void create_parents(const char *path) {
+    char parent[PATH_MAX];
+    snprintf(parent, sizeof parent, "%s", path);
+    for (char *slash = parent + strlen(WORK_DIRECTORY); (slash = strchr(slash, '/')); *slash++ = '/') {
+        *slash = 0;
+        mkdir(parent, 0777); /* Opening the file reports a failure. */
+    }
+}
+
 /* Open an output file, or exit. O_NONBLOCK avoids waiting for a reader if the path is a FIFO. */
 static int open_output(const char *path) {
     int flags = O_WRONLY | O_CREAT | O_APPEND | O_NOCTTY | O_NONBLOCK | O_CLOEXEC | (self.append ? 0 : O_TRUNC);
+    int is_in_work_directory = !strncmp(path, WORK_DIRECTORY, strlen(WORK_DIRECTORY));
+    if (is_in_work_directory) {
+        create_parents(path);
+    }
     int fd = open_output_file(AT_FDCWD, path, flags, 0);
     for (int turns = DIRECTORY_WAIT_S * 20; fd < 0 && errno == ENOENT && turns; turns--)
     /* Some tools create the directory only after submission. */
     {
         usleep(50000);
         fd = open_output_file(AT_FDCWD, path, flags, 0);
+    }
+    if (fd < 0 && self.may_omit_output && !is_in_work_directory) {
+        print_error("cannot create %s: %s. To get this file, declare it as an artifact.", path, strerror(errno));
+        fd = open("/dev/null", O_WRONLY | O_CLOEXEC);
     }
     if (fd < 0) {
         int error = errno;
