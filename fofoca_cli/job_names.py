@@ -1,9 +1,11 @@
 """Resolve a job's name, or `last`, to its ID."""
 
 import sys
+import time
 from typing import Any
 
-from fofoca.transport.agents import Agents
+from fofoca.documents import JobSummaryDocument
+from fofoca.transport.agents import Agents, ApiResponse
 from fofoca_cli.support.exit_codes import TEMPORARY_FAILURE, CommandError
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.workflow_id import workflow_id
@@ -11,6 +13,8 @@ from scheduler.model.workflow_id import workflow_id
 LAST = "last"
 JOBS_PER_PAGE = 200
 LISTED_MAX = 5
+FAILOVER_S_MAX = 60.0
+RETRY_S = 1.0
 UNFINISHED = "pending,running"
 
 
@@ -28,11 +32,12 @@ def resolve(agents: Agents, name: str, *, only_reads: bool, whole: bool = False)
     missing = set[str]()
     workflows = dict[int, int]()
     seen = dict[int, int]()
+    deadline = time.monotonic() + FAILOVER_S_MAX
 
     def newest(**filters: Any) -> list[int]:
         matches: list[int] = []
         while True:
-            response = agents.list_jobs(owner=owner, order="newest", limit=JOBS_PER_PAGE, **filters)
+            response = _list_jobs(agents, deadline, owner=owner, **filters)
             missing.update(filter(None, response.missing.split(",")))
             for job in response.json():
                 identity = job.get("rerun_of", job["id"]) if whole else job["id"]
@@ -64,3 +69,15 @@ def resolve(agents: Agents, name: str, *, only_reads: bool, whole: bool = False)
         print(f"fofoca: {name!r} could mean the jobs {listed}. Using {ids[0]}.", file=sys.stderr)
     is_last_workflow = whole and name == LAST and workflows[ids[0]]
     return workflows[ids[0]] if is_last_workflow else ids[0]
+
+
+def _list_jobs(agents: Agents, deadline: float, **filters: Any) -> ApiResponse[list[JobSummaryDocument]]:
+    """Return a page of the newest jobs. With high availability, wait for those of a home node that has just failed."""
+    while True:
+        response = agents.list_jobs(order="newest", limit=JOBS_PER_PAGE, **filters)
+        if not response.missing or time.monotonic() >= deadline:
+            return response
+        cluster = agents.get_cluster().json()
+        if not cluster["protected"] or set(response.missing.split(",")) <= set(cluster["unprotected"]):
+            return response
+        time.sleep(RETRY_S)

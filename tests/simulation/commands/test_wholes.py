@@ -214,3 +214,16 @@ def test_running_job_shows_why_it_restarted_and_finished_job_gets_advice(shell):
     shell.finish(job)
     shell.advance(5)
     assert "requested a time limit of" in shell.ok("job", "advise", "train").out
+
+
+@with_shell
+def test_name_is_resolved_after_the_failover_of_its_home(shell):
+    shell.start_cluster([HostSpec()] * 3, ha=True)
+    submit = "fofoca submit --image busybox --name fit --"
+    ana = shell.with_token("ana")
+    ana.at("n2").output(f"{submit} exit 3")
+    shell.advance(10)
+    ana.at("n1").output(f"{submit} sleep 5")
+    shell.advance(1)
+    shell.cluster.hosts["n1"].power_cut()
+    ana.at("n2").ok("job", "wait", "fit")
