@@ -22,7 +22,7 @@ from fofoca.warning_kinds import WarningText, as_advice
 from fofoca.wholes import run_of
 lazy from fofoca.result_names import ResultNames
 lazy from fofoca.sync_cache import SyncCache, run_key
-lazy from fofoca.sync_results import merge_results
+lazy from fofoca.sync_results import Runs, merge_results, retire_results
 
 STALL_TIMEOUT_S = 120.0
 COPY_BYTES_PER_S_MIN = 1 << 20
@@ -114,6 +114,8 @@ class _Stored(NamedTuple):
     runs: dict[int, int]
     is_stopping: bool
     """Whether cancelled tasks have yet to store their results."""
+    labels: dict[int, str]
+    """The label of each task, even if it has no results."""
 
 
 def download(
@@ -158,10 +160,12 @@ def download(
         for step, stored in parts.items():
             # Each run has received its own copy of the directory, which can contain the results of the earlier runs.
             for run in sorted(set(stored.runs.values()) - received):
-                written, differences = _download_run(agents, stored, run, step, directory, progress, warn)
+                written, differences = _download_run(agents, job, stored, run, step, directory, progress, warn)
                 paths += written
                 dangers += differences
         if "." not in str(job_id) and any(manifests.values()):
+            if str(job["id"]) == str(job_id) and len(job.get("runs", ())) > max(1, len(steps)):
+                _retire(job, steps or {"": whole}, Path(directory), warn)
             _settle(manifests, Path(directory))
     except OSError as error:
         raise ArchiveError(
@@ -173,6 +177,7 @@ def download(
 
 def _download_run(
     agents: Agents,
+    whole: JobDocument,
     stored: _Stored,
     run: int,
     step: str,
@@ -181,10 +186,8 @@ def _download_run(
     warn: Warn,
 ) -> tuple[list[Path], list[Danger]]:
     """Download the results that one run has. Return their paths, and the differences from a local run."""
-    job, digests, checkpoints, runs, _ = stored
+    job, digests, checkpoints, runs, _, labels = stored
     indices = [index for index, owner in runs.items() if owner == run]
-    has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
-    is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has artifacts.
     aside = f"checkpoint-{run}"
     if not checkpoints.keys().isdisjoint(indices):
         warn(as_advice(f"only {aside} has the last complete checkpoint of a task that has not succeeded"))
@@ -195,7 +198,7 @@ def _download_run(
     try:
         with ExitStack() as cleanup:
             for index in indices:
-                label = task_label(index, with_rank=is_gang_array(job) and not is_script) if has_many_tasks else ""
+                label = labels[index]
                 name = f"{run}.{label}" if label else str(run)
                 if index in checkpoints:
                     checkpoint = fetch(agents, checkpoints[index], job["owner"], progress, name)
@@ -216,13 +219,31 @@ def _download_run(
                 write(chunks, staged[label], digest, skip=CALL_JOURNAL)
             if not staged:
                 return paths, []
-            manifests = {other["id"]: other["sync_manifest"] for other in job.get("runs", ())}
-            key = run_key(run, manifests.get(run, job["asked"].get("sync_manifest", "")))
-            merged, differences = merge_results(staged, Path(directory), run, known, warn, local_names.originals, key)
+            keys = _run_keys(job)
+            own = keys.get(run) or run_key(run, job["asked"].get("sync_manifest", ""))
+            related = Runs(own, [key for other, key in keys.items() if other < run], set(_run_keys(whole).values()))
+            originals = local_names.originals
+            merged, differences = merge_results(staged, Path(directory), run, known, warn, originals, related)
             return paths + merged, differences
     finally:
         for text in local_names.warnings():
             warn(as_advice(f"job {run}: {text}"))
+
+
+def _run_keys(job: JobDocument) -> dict[int, str]:
+    return {run["id"]: run_key(run["id"], run["sync_manifest"]) for run in job.get("runs", ())}
+
+
+def _retire(whole: JobDocument, steps: Mapping[str, _Stored], directory: Path, warn: Warn) -> None:
+    """Move the results of earlier runs aside that a clean run of the current rows and steps would not have."""
+    tasks = dict.fromkeys(_run_keys(whole).values(), frozenset[str]())
+    for stored in steps.values():
+        # An element's ID selects only one task, and the record of an unreachable home node has no runs.
+        if "runs" not in stored.job or len(stored.labels) < sum(stored.job["counts"].values()):
+            return
+        tasks |= dict.fromkeys(_run_keys(stored.job).values(), frozenset(stored.labels.values()))
+    with SyncCache.locked(directory.resolve()) as known:
+        retire_results(directory, whole["runs"][-1]["id"], known, warn, tasks)
 
 
 @contextmanager
@@ -308,6 +329,7 @@ def _artifacts(agents: Agents, job_id: int | str, reruns: int | None) -> _Stored
     checkpoints = dict[int, str]()
     is_stopping = False
     digests = dict[int, str]()
+    labels = dict[int, str]()
     first = 0
     ranks = None
     while True:
@@ -315,7 +337,11 @@ def _artifacts(agents: Agents, job_id: int | str, reruns: int | None) -> _Stored
         if is_gang_array(job) and not ranks:
             ranks = 1
             continue
+        has_many_tasks = bool(job["asked"].get("array") or job["asked"].get("nodes"))
+        is_script = bool(job["asked"].get("directory")) and not job["asked"].get("command")  # Only rank 0 has results.
+        with_rank = is_gang_array(job) and not is_script
         for task in job["tasks"]:
+            labels[task["index"]] = task_label(task["index"], with_rank=with_rank) if has_many_tasks else ""
             result = task.get("result")
             if result and result.get("artifacts"):
                 digests[task["index"]] = result["artifacts"]
@@ -328,7 +354,7 @@ def _artifacts(agents: Agents, job_id: int | str, reruns: int | None) -> _Stored
                 is_stopping |= all(earlier["attempt"] != task["attempt"] for earlier in task["previous"])
         first += TASKS_PER_PAGE
         if len(job["tasks"]) < TASKS_PER_PAGE:
-            return _Stored(job, digests, checkpoints, runs, is_stopping and "sync_manifest" in job["asked"])
+            return _Stored(job, digests, checkpoints, runs, is_stopping and "sync_manifest" in job["asked"], labels)
 
 
 def _describe_no_artifacts(job: JobDocument) -> str:

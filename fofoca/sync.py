@@ -30,7 +30,7 @@ from fofoca.risks import (
     is_accepted,
     require_consent,
 )
-from fofoca.sync_cache import SentArchive, SyncCache, run_key, version_of
+from fofoca.sync_cache import SentArchive, SyncCache, run_in, run_key, version_of
 from fofoca.sync_differences import command_of, missing_results, unreachable_paths, unsaved_results, unused_environment
 from fofoca.sync_manifest import (
     DIRECTORY,
@@ -105,6 +105,7 @@ def with_directory(
     stale = earlier_results(agents, root, rerun).created if rerun else set()
     with SyncCache.locked(root) as known:
         copy, manifest = _make_copy(agents, Copy(str(root), named, is_automatic, uploads, []), known, progress, stale)
+        known.withheld |= stale
         # An executor's body has no command yet, and its results arrive by themselves.
         for _ in (job for job in jobs if "argv" in job or "script" in job):
             known.expect(manifest)
@@ -135,9 +136,9 @@ def earlier_results(agents: Agents, root: Path, job_id: int) -> EarlierResults:
     known = SyncCache(root)
     results = EarlierResults(set(), set())
     for name, producers in known.producers.items():
-        is_own = producers[-1] in runs and os.path.lexists(root / name)
+        is_own = run_in(producers[-1]) in runs and os.path.lexists(root / name)
         if is_own and (_is_unedited(root, name, known) if name in known.results else (root / name).is_dir()):
-            (results.created if runs.issuperset(producers) else results.modified).add(name)
+            (results.created if runs.issuperset(map(run_in, producers)) else results.modified).add(name)
     return results
 
 
@@ -220,6 +221,7 @@ def copy_again(agents: Agents, manifest: str, warn: Warn, progress: Progress | N
     with SyncCache.locked(Path.cwd()) as known:
         new, new_manifest = _make_copy(agents, old, known, progress)
         known.expect(new_manifest)
+        known.withheld.clear()
     replacements = {digest: list[str]() for digest in old.archives}
     replacements |= {digest: [new.uploads[path]] for path, digest in old.uploads.items()}
     return replacements | {manifest: [*new.archives, new_manifest]}

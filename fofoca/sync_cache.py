@@ -48,6 +48,15 @@ def run_key(job_id: int, manifest: str) -> str:
     return f"{job_id} {manifest}"  # Each new lab begins with the same IDs.
 
 
+def producer_of(run: str, label: str) -> str:
+    """Identify a task by the `run_key` of its job, and its label."""
+    return f"{run}#{label}"
+
+
+def run_in(producer: str) -> str:
+    return producer.partition("#")[0]
+
+
 def _cache_path(directory: Path) -> Path:
     root = os.environ.get("XDG_CACHE_HOME") or os.path.expanduser("~/.cache")
     return Path(root, "fofoca", "sync", hashlib.sha256(os.fsencode(directory)).hexdigest()[:32])
@@ -59,7 +68,8 @@ class SyncCache:
     `lineages` has the versions that a result supersedes, followed by its own. A result can be a deletion. `awaited`
     counts the submissions whose results have not arrived, by the digest of their manifest. `settled` has the jobs that
     no longer count. `originals` describes the results that this system could not store as they were. `producers`
-    has the `run_key` of each job that has created or changed a result, or "" for the user. All paths are local ones.
+    has the `producer_of` each task that has created or changed a result, or "" for the user. `withheld` has the results
+    that the copy for an edited rerun has omitted, so that its tasks start as in a first run. All paths are local ones.
     Only an instance from `locked` may be saved.
     """
 
@@ -75,6 +85,7 @@ class SyncCache:
             self.results: dict[str, str] = dict(stored["results"])
             self.lineages: dict[str, list[str]] = dict(stored.get("lineages", {}))
             self.producers: dict[str, list[str]] = dict(stored.get("producers", {}))
+            self.withheld: set[str] = set(stored.get("withheld", ()))
             self.awaited: dict[str, int] = dict(stored.get("awaited", {}))
             self.settled: list[str] = list(stored.get("settled", ()))
             self.originals = {name: Original(*values) for name, values in stored.get("originals", {}).items()}
@@ -84,6 +95,7 @@ class SyncCache:
             self.results = {}
             self.lineages = {}
             self.producers = {}
+            self.withheld = set()
             self.awaited = {}
             self.settled = []
             self.originals = {}
@@ -141,6 +153,7 @@ class SyncCache:
         stored["hashes"] = self._used_hashes or self._hashes
         stored["originals"] = self.originals
         stored["producers"] = self.producers
+        stored["withheld"] = sorted(self.withheld & self.producers.keys())
         stored["lineages"] = dict(list(self.lineages.items())[-LINEAGES_MAX:])
         stored["awaited"] = dict([item for item in self.awaited.items() if item[1] > 0][-JOBS_MAX:])
         stored["settled"] = self.settled[-JOBS_MAX:]

@@ -6,16 +6,17 @@ import shutil
 import stat
 import time
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
 from contextlib import suppress
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 from fofoca.archives import ArchiveError
 from fofoca.local_system import IS_WINDOWS, current_umask, is_link, is_locked, open_files, set_mode, user_id
 from fofoca.result_names import LINK, Original, translate
 from fofoca.risks import DIFFERENT_RESULTS, Danger
-from fofoca.sync_cache import SyncCache
+from fofoca.sync_cache import SyncCache, producer_of, run_in
 from fofoca.sync_manifest import (
     CONTESTED,
     DELETED,
@@ -56,6 +57,17 @@ NOTES = {
 """The entries of a report that do not affect the content of any file."""
 SQLITE_HEADER = b"SQLite format 3\0"
 SQLITE_SUFFIXES = ("-journal", "-wal", "-shm")
+REPEATED = "repeated"
+"""Replaces a producer's label once its task has run again without writing the file."""
+
+
+class Runs(NamedTuple):
+    """The `run_key` of a job, and those of related jobs."""
+
+    own: str = ""
+    of_step: Collection[str] = ()
+    """The earlier runs of the same job or step."""
+    of_whole: Container[str] = ()
 
 
 def merge_results(
@@ -65,22 +77,39 @@ def merge_results(
     known: SyncCache,
     warn: Callable[[WarningText], None],
     originals: Mapping[str, Original] = {},
-    producer: str = "",
+    runs: Runs | None = None,
 ) -> tuple[list[Path], list[Danger]]:
     """Move the extracted results of tasks into a directory. Return their paths, and the differences from a local run.
 
     `staged` has each task's files by its label, which is "" for the only task of a job. A result that would replace
     a changed local file, or that differs between tasks, is moved to fofoca-ID/LABEL instead. A file that the job has
     deleted, or an earlier result that it did not receive and has replaced, is moved to fofoca-ID-old. `originals`
-    describes the results that have other names or kinds here. `producer` is the job's `run_key`. Raises OSError.
+    describes the results that have other names or kinds here. Raises OSError.
     """
-    merge = _Merge(staged, directory, job_id, known, originals, producer)
+    merge = _Merge(staged, directory, job_id, known, originals, runs or Runs())
     try:
         paths = merge.run()
     finally:
         for text in _describe(merge.notes):
             warn(as_advice(f"job {job_id}: {text}"))  # Python would show the equal warnings of several jobs only once.
     return paths, [Danger(DIFFERENT_RESULTS, f"Job {job_id}: {text}.") for text in _describe(merge.differences)]
+
+
+def retire_results(
+    directory: Path,
+    job_id: int,
+    known: SyncCache,
+    warn: Callable[[WarningText], None],
+    tasks: Mapping[str, Container[str]],
+) -> None:
+    """Move the unedited results that no current task has produced to fofoca-ID-old. Raises OSError.
+
+    `tasks` maps the `run_key` of each run of a whole to the labels that its step still has.
+    """
+    merge = _Merge({}, directory, job_id, known, known.originals, Runs(of_whole=tasks))
+    merge.retire(tasks)
+    for text in _describe(merge.notes):
+        warn(as_advice(f"job {job_id}: {text}"))
 
 
 def _describe(messages: Mapping[str, list[str]]) -> Iterator[str]:
@@ -97,9 +126,9 @@ class _Merge:
         job_id: int,
         known: SyncCache,
         originals: Mapping[str, Original],
-        producer: str,
+        runs: Runs,
     ) -> None:
-        self._producer = producer
+        self._runs = runs
         self._staged = staged
         self._directory = directory
         self._root = directory.resolve()
@@ -168,6 +197,7 @@ class _Merge:
         unsafe = {name for name in current if self._would_corrupt_database(name)}
         before_deletions = {name: path.stat() for name in current if (path := self._local_path(name)) and path.is_dir()}
         self._apply_deletions()
+        self._note_repeated_tasks()
         for name in sorted(current):
             by_task = self._versions[name]
             files = {label: value for label, value in by_task.items() if not value.startswith(DIRECTORY)}
@@ -188,7 +218,7 @@ class _Merge:
                 if self._is_exact and not path.stat().st_mode & stat.S_IWUSR and path.stat().st_uid == user_id():
                     path.chmod(path.stat().st_mode | stat.S_IWUSR)  # `_set_attributes` restores the mode.
             paths += self._set_aside(name, files, "differ between tasks")
-        self.cache.producers |= {name: [self._producer] for name in directories.keys() - self._manifest.keys()}
+        self.cache.producers |= {name: [self._runs.own] for name in directories.keys() - self._manifest.keys()}
         if self._is_exact:
             for name, (path, status, before) in reversed(directories.items()):
                 self._set_attributes(path, name, status, before)
@@ -202,6 +232,35 @@ class _Merge:
         if self._is_exact and self._versions and not self._manifest.keys().isdisjoint(BUILD_FILES):
             self._touch_edited_sources()
         return paths
+
+    def _note_repeated_tasks(self) -> None:
+        """Record the earlier results of these tasks that they have neither received nor written again."""
+        earlier = {producer_of(run, label) for run in self._runs.of_step for label in self._staged}
+        for name in (self.cache.withheld & self.cache.producers.keys()) - self._versions.keys():
+            if self._manifest.get(name, "").startswith(OMITTED):
+                self.cache.producers[name] = [
+                    producer_of(run_in(producer), REPEATED) if producer in earlier else producer
+                    for producer in self.cache.producers[name]
+                ]
+
+    def retire(self, tasks: Mapping[str, Container[str]]) -> None:
+        parents = set[str]()
+        for name in sorted(filter(self._is_of_whole, self.cache.results)):
+            producers = (producer.partition("#") for producer in self.cache.producers[name])
+            if any(label in tasks[run] for run, _, label in producers):
+                continue
+            path = self._local_path(name)
+            if path and self._content(path, name) == self.cache.results[name] and not is_locked(path):
+                self._keep_old(name, path, "the current rows and steps no longer produce these files")
+                del self.cache.producers[name]
+                parents.update(filter(self._is_of_whole, parents_of(name)))
+        for name in sorted(parents, reverse=True):
+            with suppress(OSError):  # It has other files.
+                (self._root / name).rmdir()
+
+    def _is_of_whole(self, name: str) -> bool:
+        """Return whether only the runs of this job or workflow have written a path."""
+        return all(run_in(producer) in self._runs.of_whole for producer in self.cache.producers.get(name, [""]))
 
     def _apply_deletions(self) -> None:
         """Remove the paths that the job has deleted, unless they have content that it did not receive."""
@@ -306,7 +365,7 @@ class _Merge:
         lineage = self._lineage(name) if existing == content_of(value) else []
         has_rival = bool(lineage) and latest[label] not in lineage and existing not in bases and not is_earlier_result
         before = path.lstat() if existing.startswith("f:") else None
-        if existing not in replaceable:
+        if existing not in replaceable and not (name in self.cache.withheld and self._is_of_whole(name)):
             self._keep_old(name, path, "the job replaced these files without having received them")
         if existing != content_of(value):
             if _is_database(source):
@@ -317,20 +376,21 @@ class _Merge:
         if has_rival or len({latest[label] for label in written}) > 1:
             self.differences["each task had its own copy of these equal results, and only one was kept"].append(name)
         if written:
-            self._record_producer(name, original)
+            self._record_producers(name, original, written)
             self.cache.results[name] = content_of(value)
             versions = [version for label in written for version in self._history(name, label)]
             is_continued = has_rival or latest[label] in lineage
             self.cache.lineages[name] = list(dict.fromkeys([*(lineage if is_continued else ()), *versions]))
         return [self._directory / name]
 
-    def _record_producer(self, name: str, original: str) -> None:
+    def _record_producers(self, name: str, original: str, labels: Collection[str]) -> None:
         earlier = self.cache.producers.get(name, [])
         if not original or original.startswith(OMITTED):
             earlier = []
-        elif self._producer not in earlier and self.cache.results.get(name) != content_of(original):
+        elif self._runs.own not in map(run_in, earlier) and self.cache.results.get(name) != content_of(original):
             earlier = [""]
-        self.cache.producers[name] = list(dict.fromkeys([*earlier, self._producer]))
+        own = (producer_of(self._runs.own, label) for label in labels)
+        self.cache.producers[name] = list(dict.fromkeys([*earlier, *own]))
 
     def _replace(self, name: str, source: Path, path: Path) -> None:
         """Replace a file atomically, unless a local program would then continue to use the old one."""
