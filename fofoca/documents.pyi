@@ -930,6 +930,7 @@ class NamedJobsDocument(TypedDict):
     id: NotRequired[int]
     name: NotRequired[str]
     plan: NotRequired[list[PlannedTasksDocument]]
+    removed: NotRequired[list[PlannedTasksDocument]]
     dependents: NotRequired[list[int]]
     warnings: NotRequired[list[str]]
     warning_codes: NotRequired[list[str]]

@@ -21,25 +21,32 @@ def rerun_options[Command: Callable[..., Any]](command: Command) -> Command:
     return click.option("--no-resume", is_flag=True, help="In a rerun, ignore the stored checkpoints.")(command)
 
 
-def report(accepted: NamedJobsDocument, directory: str, *, as_json: bool, wait: bool, test_only: bool) -> None:
+def report(
+    accepted: NamedJobsDocument, directory: str, *, as_json: bool, wait: bool, test_only: bool, with_plan: bool = True
+) -> None:
     """Print the new jobs of a workflow or a rerun, and wait for the whole if that was requested."""
     output.print_warnings(accepted)
     plan = accepted.get("plan", [])
+    if resumed := sum(tasks["resumed"] for tasks in plan):
+        subject = "1 task continues from its" if resumed == 1 else f"{resumed:,} tasks continue from their"
+        click.echo(f"fofoca: {subject} checkpoint. To start from the beginning, use --no-resume.", err=True)
     if test_only and as_json:
         output.print_json(plan)
     elif test_only:
-        print("\n".join(f"would run {_describe(tasks)}" for tasks in plan) or _nothing_to_run(accepted))
+        lines = [f"would run {_describe(tasks)}" for tasks in plan]
+        lines += (f"would remove {_describe(tasks)}" for tasks in accepted.get("removed", ()))
+        print("\n".join(lines) or _nothing_to_run(accepted))
     else:
-        _print_jobs(accepted, as_json=as_json)
+        _print_jobs(accepted, plan if with_plan else [], as_json=as_json)
         finish(ids_of(accepted), directory, wait=wait)
 
 
-def _print_jobs(accepted: NamedJobsDocument, *, as_json: bool) -> None:
-    plan = accepted.get("plan", [])
+def _print_jobs(accepted: NamedJobsDocument, plan: list[PlannedTasksDocument], *, as_json: bool) -> None:
     notes = [f"running {_describe(tasks)}" for tasks in plan[:PLAN_LINES_MAX]]
     if len(plan) > PLAN_LINES_MAX:
         notes.append(f"running {len(plan) - PLAN_LINES_MAX:,} more groups of tasks")
-    if not accepted["jobs"]:
+    notes += (f"removed {_describe(tasks)}" for tasks in accepted.get("removed", ()))
+    if not accepted["jobs"] and "removed" not in accepted:
         notes.append(_nothing_to_run(accepted))
     if workflow := accepted.get("workflow"):
         notes.append(f"The workflow's ID is {workflow}. `fofoca job wait {workflow}` waits for all steps.")
@@ -56,7 +63,7 @@ def _describe(tasks: PlannedTasksDocument) -> str:
     if len(indices) > RANGES_LENGTH_MAX:
         indices = indices[:RANGES_LENGTH_MAX].rpartition(",")[0] + f",... ({tasks['count']:,} in all)"
     selected = f", {'task' if tasks['count'] == 1 else 'tasks'} {indices}" if indices else ""
-    return printable(f"{tasks['step']}{selected}: {tasks['reason']}")
+    return printable(": ".join(filter(None, (tasks["step"] + selected, tasks["reason"]))))
 
 
 def _nothing_to_run(accepted: NamedJobsDocument) -> str:

@@ -69,7 +69,7 @@ def _describe_finished(agents: Agents, whole: JobDocument) -> Iterator[str]:
             used = _amounts(round(1000 * usage.cpu_s / max(usage.run_s, 1.0)), usage.peak_bytes)
             yield f"{job['id']} {job['name']}: requests {requested}, used {used} for {output.duration(usage.longest_s)}"
             lines = [f"It {line}" for line in advice(job["asked"], usage)] + memory_advice(job)
-            yield from (f"  {line}" for line in lines or ["No recommendations"])
+            yield from (f"  {line}" for line in lines or ["No recommendations: a smaller request would save little"])
 
 
 def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str]) -> list[AdviceDocument]:

@@ -118,9 +118,8 @@ def rerun(
         accepted = connect.agents().rerun_job(job, body).json()
     for dependent in accepted.get("dependents", ()):
         click.echo(f"A cancelled job that depends on job {job} was submitted again as job {dependent}.", err=True)
-    if not test_only:  # The user has selected the tasks, so their reasons add nothing.
-        accepted.pop("plan", None)
-    report(accepted, ".", as_json=as_json, wait=wait, test_only=test_only)
+    # The user has selected the tasks, so their reasons add nothing.
+    report(accepted, ".", as_json=as_json, wait=wait, test_only=test_only, with_plan=False)
 
 
 def _current_files(job_id: int) -> dict[str, list[str]]:

@@ -54,6 +54,8 @@ def queue(wide: bool, as_json: bool) -> None:
     width = table_width(wide)
     print_queue(response, len(response["jobs"]), width)
     if width is not None:
+        if response["waiting"] and not response["jobs"]:
+            print("The waiting jobs belong to other users. Try `squeue` or `fofoca node who`.", file=sys.stderr)
         _print_unqueued(agents, {row["job"] for row in response["jobs"]})
 
 

@@ -102,10 +102,4 @@ def _print_csv(rows: Sequence[Row]) -> None:
 
 def _print_table(rows: Sequence[Row]) -> None:
     """Print the columns under their exact names, which `--sort` accepts."""
-
-    def cells(row: Row) -> list[str]:
-        if isinstance(peak_bytes := row["memory_peak_bytes"], int):
-            row = row | {"memory_peak_bytes": output.size(peak_bytes)}
-        return list(map(_cell, row.values()))
-
-    output.print_table(list(map(printable, rows[0])), map(cells, rows))
+    output.print_table(list(map(printable, rows[0])), (list(map(_cell, row.values())) for row in rows))

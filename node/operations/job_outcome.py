@@ -17,9 +17,11 @@ def describe_outcome(job: JobDocument) -> str:
         parts = [f"task {failure['task']} on {failure['node']}: {printable(failure['reason'])}"]
     reported_count = sum(count for state, count in job.get("counts", {}).items() if state != "succeeded")
     unsuccessful_count = reported_count or len(unsuccessful)
-    if unsuccessful_count > len(parts):
-        parts.append(f"and {unsuccessful_count - len(parts)} more")
     counts = job.get("counts", {})
+    if unsuccessful_count > len(parts):
+        states = [f"{count} {state}" for state, count in counts.items() if count and state != "succeeded"]
+        totals = f" (in all, {', '.join(states)})" if len(states) > 1 else ""
+        parts.append(f"and {unsuccessful_count - len(parts)} more{totals}")
     failures_max = job.get("asked", {}).get("max_failures", 0)
     if counts.get("cancelled") and 0 < failures_max <= counts.get("failed", 0) + counts.get("lost", 0):
         parts.append(f"--max-failures {failures_max} cancelled the tasks that had not started")

@@ -81,7 +81,9 @@ class Whole:
     def tasks(self, tasks: Ranges, states: Collection[State], *, ranks: bool) -> Iterator[tuple[Job, int]]:
         """Like `chosen_tasks`, but return each task with its run, in the order of the array. Raises UnknownJob."""
         if tasks and not any(any(self._tasks_of(run, tasks, (), ranks)) for run in self.current):
-            raise UnknownJob(f"Job {self.id} has no such task. Run `fofoca job show {self.id}` to list its tasks.")
+            text = f"Job {self.id} has no such task. Run `fofoca job show {self.id}` to list its tasks."
+            hint = " For a removed row, use the ID of its run with --this-run." if len(self.runs) > 1 else ""
+            raise UnknownJob(text + hint)
         by_run = (self._tasks_of(run, tasks, states, ranks) for run in self.current)
         return heapq.merge(*by_run, key=lambda task: task[0].spec.element_of(task[1]))
 

@@ -61,11 +61,11 @@ class ChangedFiles:
         if not all(digests) or self._separate_uploads(old) != self._separate_uploads(new):
             return "its uploads or packages have changed"
         changed, added = self._differences(*digests)
-        if new.rows is None:
-            before = self._manifests[digests[0]]
-            changed = changed + [name for name in added if posixpath.dirname(name) in before]
         if changed:
             return f"{abbreviate(changed, NAMED_MAX)} {'has' if len(changed) == 1 else 'have'} changed"
+        before = self._manifests[digests[0]]
+        if new.rows is None and (counted := [name for name in added if posixpath.dirname(name) in before]):
+            return f"{abbreviate(counted, NAMED_MAX)} {'is' if len(counted) == 1 else 'are'} new"
         self.new_files.update(added)
         return ""
 

@@ -30,6 +30,7 @@ from node.api.jobs.warnings import WARNINGS_MAX
 from node.api.jobs.wholes import at_whole, requested_id, selected_workflow
 from node.api.jobs.workflows import (
     NamedJobsDocument,
+    PlannedTasksDocument,
     WorkflowBody,
     admit_steps,
     planned_tasks,
@@ -38,7 +39,7 @@ from node.api.jobs.workflows import (
 )
 from node.api.schema.job_schema import JobBody, job_spec
 from node.base.errors import Conflict, InvalidValue, NotPermitted
-from node.base.notation.task_ranges import parse_ranges
+from node.base.notation.task_ranges import format_ranges, parse_ranges
 from node.driver.home_service import HomeService
 from scheduler.home.edits import plan_edits, with_known_rows
 from scheduler.home.job_table import JobTable
@@ -50,7 +51,7 @@ from scheduler.model.array_rows import check_rows
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.job_warning import WarningText, as_advice, warning_fields
-from scheduler.model.ranges import positions_in, sequence_of, subtract_ranges
+from scheduler.model.ranges import positions_in, sequence_of, size, subtract_ranges
 from scheduler.model.workflow_id import workflow_id
 from scheduler.settings.resubmission import as_submitted
 
@@ -96,6 +97,7 @@ class RerunBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class _Submitted(NamedTuple):
     steps: list[Step]
     ids: list[int]
+    removed: Sequence[PlannedTasksDocument] = ()
 
 
 @route("POST /v1/jobs/{id}/rerun", at=at_whole, status=201)
@@ -167,19 +169,14 @@ async def _accepted(
     runs = [await context.services.jobs.find(job_id) for job_id in submitted.ids]
     count = len(runs) if job.spec.workflow else 1
     named = {run.name: run.id for run in runs[:count] if not _is_removal(run)}
-    plan = planned_tasks(submitted.steps)
-    if resumed := sum(tasks.resumed for tasks in plan):
-        subject = (
-            "1 task continues from its checkpoint" if resumed == 1 else f"{resumed:,} tasks continue from checkpoints"
-        )
-        warnings = [as_advice(f"{subject}. To start from the beginning, use --no-resume"), *warnings]
     return NamedJobsDocument(
         jobs=named,
         home=context.services.node,
         workflow=workflow_id(job.spec.workflow, job.id),
         id=0 if job.spec.workflow else next(iter(named.values()), job.id),
         name="" if job.spec.workflow else next(iter(named), job.name),
-        plan=plan,
+        plan=planned_tasks(submitted.steps),
+        removed=list(submitted.removed),
         dependents=submitted.ids[count:],
         **warning_fields(warnings[: 2 * WARNINGS_MAX]),
     )
@@ -310,7 +307,7 @@ async def _submit_edited(
         submitted = await _submit(context, body, plan, [keeping_output(spec) for spec in final])
         if submitted.ids and home.on_submitted is not None:
             await home.on_submitted(final)
-        return submitted
+        return submitted._replace(removed=list(_removed_tasks(plan)))
 
     if body.workflow is not None:
         submitted, warnings = await admit_steps(context, body.workflow, requested, commit)
@@ -347,6 +344,14 @@ def _new_definitions(
         except InvalidSpec as error:
             raise InvalidValue(with_step_name(f"[0].{error.field}", [spec]), error.value, error.expected) from None
     return [with_known_rows(spec, plan.earlier.get(step_name(spec))) for spec in specs], needs
+
+
+def _removed_tasks(plan: Plan) -> Iterator[PlannedTasksDocument]:
+    for step in plan.steps:
+        history = plan.earlier.get(step_name(step.spec))
+        if history is not None and (removed := subtract_ranges(history.whole, step.whole or ())):
+            tasks = format_ranges(removed) if step.whole else ""
+            yield PlannedTasksDocument(step=step.spec.name, tasks=tasks, count=size(removed), resumed=0, reason="")
 
 
 def _describe_remaining_files(plan: Plan) -> Iterator[str]:

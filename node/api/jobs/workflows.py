@@ -63,6 +63,7 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     `dependents` has the new IDs of the jobs outside a workflow that the repeated job's failure had cancelled.
     `workflow` is the ID of the jobs' workflow, unless release 0.10 or an earlier one has accepted that.
     `plan` has the tasks that a rerun or a test runs. Outside a workflow, `id` and `name` select the job with its runs.
+    `removed` has the tasks that a rerun's new definition lacks.
     """
 
     jobs: dict[str, int]
@@ -71,6 +72,7 @@ class NamedJobsDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults
     id: int = 0
     name: str = ""
     plan: list[PlannedTasksDocument] = []
+    removed: list[PlannedTasksDocument] = []
     dependents: list[int] = []
     warnings: list[WarningText] = []
     warning_codes: list[str] = []

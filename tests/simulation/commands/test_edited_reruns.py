@@ -52,6 +52,7 @@ def test_rows_are_matched_by_their_values(shell):
     write(shell, grid_csv="code,x\n0,c\n0,d\n0,a\n0,c\n0,c\n")
     rerun = f"{sweep} --rerun grid --time 1h -- exit {{code}}"
     assert plan(shell, rerun.replace("--wait", "")) == [("grid", "5-6", "new")]
+    assert "would remove grid, task 2\n" in shell.output(rerun.replace("--wait", "--test-only")) + "\n"
     second = int(shell.output(rerun))
     assert sorted(run.index for run in shell.cluster.runs() if run.job == second) == [5, 6]
     assert results(shell, first, "x", "state") == [(x, "succeeded") for x in "acccd"]
@@ -95,7 +96,9 @@ def test_removing_the_failed_row_completes_the_sweep(shell, later_jobs):
     shell.advance(120)
     dependent = shell.output(f"fofoca submit {SMALL} --dependency afterok:{first} -- exit 0")
     write(shell, grid_csv="code\n0\n")
-    shell.output(f"{sweep} --rerun {first} -- exit {{code}}")
+    removal = shell.run(f"{sweep} --rerun {first} -- exit {{code}}")
+    assert (removal.code, "removed exit, task 2" in removal.err, "Nothing" in removal.err) == (0, True, False)
+    assert "--this-run" in shell("logs", f"{first}.2").err
     shell.ok("job", "wait", dependent)
     assert sorted(run.job for run in shell.cluster.runs()) == [first, first, int(dependent)]
 
@@ -228,7 +231,7 @@ def test_rerun_continues_from_the_checkpoint(shell, array, rerun, resumes):
     again = shell.run(rerun.format(job=job, submit=submit))
     shell.advance(5)
     assert (work_directory(shell, *shell.running(int(again.out))) / "epoch").exists() == resumes
-    assert ("continues from its checkpoint" in again.err) == resumes
+    assert ("fofoca: 1 task continues from its checkpoint" in again.err) == resumes
 
 
 # --- Random edits, failures and reruns
@@ -258,7 +261,7 @@ def work(shell, rng, failure_rate):
             execute(work_directory(shell, run), *run.allocation.spec.argv)
             exit_ = Exit(exit_code=int(rng.random() < failure_rate))
             shell.cluster.hosts[run.host].containers[run.name].plan(shell.cluster.clock.now_s, exit_)
-    shell("job", "download", "last")
+    assert "without having received" not in shell("job", "download", "last").err
 
 
 def flow_of(versions):
@@ -305,7 +308,7 @@ def test_random_edits_end_like_one_clean_run(shell, seed, tmp_path: Path):
         for row in rows if step == "train" else [""]:
             execute(tmp_path, step, version, row)
     clean = files_in(tmp_path)
-    assert {name: files_in(shell.home).get(name) for name in clean} == clean
+    assert files_in(shell.home) == clean
     table = shell.client().job(shell.ok("job", "show", "last", "--json").json["id"]).results()
     assert sorted(row["x"] for row in table if row.get("x")) == sorted(rows)
     assert {row["state"] for row in table} == {"succeeded"}
@@ -323,4 +326,31 @@ def test_new_file_counts_only_in_a_subdirectory_that_the_step_received(shell, tm
     write(shell, ranked_csv="")
     assert "use --from): ranked.csv" in shell.run(f"{submit} --rerun last").err
     write(shell, **{"data/more": ""})
-    assert plan(shell, f"{submit} --rerun last")[0] == ("prepare", "", "data/more has changed")
+    assert plan(shell, f"{submit} --rerun last")[0] == ("prepare", "", "data/more is new")
+
+
+@with_shell
+def test_rerun_moves_only_unedited_results_that_a_clean_run_would_lack(shell, tmp_path):
+    shell.start_cluster([HostSpec()])
+    shell.environment["XDG_CACHE_HOME"] = str(tmp_path)
+
+    def run(rows, options, *names):
+        write(shell, list="\n".join(rows))
+        job = int(shell.output(f"fofoca submit {SMALL} --sync --each-line list {options} -- train {{}}"))
+        shell.advance(5)
+        for task in shell.running(job):
+            (directory := work_directory(shell, task) / task.allocation.spec.argv[1]).mkdir(exist_ok=True)
+            for name in names:
+                (directory / name).write_text(str(job))
+        shell.finish(job)
+        shell.ok("job", "wait", job)
+        shell.ok("job", "download", job)
+        paths = (path.relative_to(shell.home).as_posix() for path in shell.home.rglob("*/*") if path.is_file())
+        return sorted(path.replace(f"fofoca-{job}-", "") for path in paths if "/." not in f"/{path}")
+
+    run("abc", "", "x", "y")
+    write(shell, **{"b/x": "edited"})
+    assert [path for path in run("a", "--rerun last --env A=1", "x") if "/" in path] == [
+        "a/x", "b/x", "old/a/y", "old/b/y", "old/c/x", "old/c/y",
+    ]  # fmt: skip
+    assert not (shell.home / "c").exists()

@@ -85,7 +85,7 @@ def test_table_is_sorted_and_keeps_every_value(shell):
     assert rows[3]["result_error"] == "$FOFOCA_RESULT is not flat: 'loss' has a list or an object."
     lines = shell.ok("job", "results", job).out.splitlines()
     assert (len(lines), lines[6].split()) == (7, ["6", "007", "RN", "running"])
-    assert lines[2].split()[-3:] == ["8M", "NaN", r"-1+1\x1b[2J\n"]
+    assert lines[2].split()[-3:] == [str(8 << 20), "NaN", r"-1+1\x1b[2J\n"]
     assert "not found" in shell.with_token("eve")("job", "results", job).err
 
 
