@@ -16,6 +16,8 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from scheduler.model.checkpoint import QUIET_S
+
 SERIES_S = 15.0
 """The time for which new files must arrive in a directory until they are separate saves, and not the shards of one."""
 IDLE_PER_BUSY = 4
@@ -464,9 +466,11 @@ class Saves:
         save = self._save.values()
         state = self.current()
         for write in save:
-            is_at_once = write.busy_s < AT_ONCE_S and 0 <= write.size_bytes - write.former_bytes <= AT_ONCE_BYTES
+            growth_bytes = write.size_bytes - write.former_bytes
+            is_at_once = write.busy_s < AT_ONCE_S and 0 <= growth_bytes <= AT_ONCE_BYTES
+            is_settled = write.former_bytes > 0 and growth_bytes >= 0 and self.now_s - write.ended_s >= QUIET_S
             is_closed = write.is_renamed or write.is_directory or write.ended_s < doubtful_s
-            if not (is_closed or (has_chosen and is_at_once)):
+            if not (is_closed or (has_chosen and (is_at_once or is_settled))):
                 return None
         if self._unfinished():
             return None

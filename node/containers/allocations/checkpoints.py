@@ -29,7 +29,7 @@ from node.containers.runtime.protocol import Exit
 from node.host.mounts.mount_calls import MountError
 from scheduler.executor.saves import Received, Save, Saves
 from scheduler.home.checkpoints import SAVED_EXIT_CODES
-from scheduler.model.checkpoint import QUIET_S, Checkpoint, CheckpointReport, quiet_s
+from scheduler.model.checkpoint import Checkpoint, CheckpointReport, quiet_s
 from scheduler.model.condition import shorten_text
 from scheduler.model.gang_members import runs_script
 from scheduler.model.task import Allocation, Result
@@ -42,6 +42,8 @@ IDLE_PER_SCAN = 10
 EARLIER_MAX = 4
 CLEANUP_S = 120.0
 """The time for which a wrapper script may continue after its program was killed."""
+UNWIND_S = 60.0
+"""The time from an exception to the exit. A busy node, or a program that flushes its metrics, needs many seconds."""
 SMALL_BYTES = 16 << 20
 """The size up to which a save is stored again only because its logs have grown."""
 FULL_BYTES = 64 << 10
@@ -74,6 +76,8 @@ class Checkpointer:
         self._candidates: dict[bool, tuple[int, Snapshot]] = {}
         """The latest states that may be complete. One with a possibly temporary file does not displace the other."""
         self._newest: tuple[Save, Snapshot] | None = None
+        self._preceding: tuple[Save, Snapshot] | None = None
+        """The save before `_newest`, which replaces it if a failure makes it doubtful."""
         self._stored: tuple[int, dict[str, Version]] | None = None
         self._differences: dict[tuple[int, str], float] = {}
         self._report = CheckpointReport()
@@ -112,7 +116,7 @@ class Checkpointer:
     def close(self) -> None:
         if self._watch is not None:
             self._watch.close()
-        self._candidates, self._newest = {}, None
+        self._candidates, self._newest, self._preceding = {}, None, None
 
     async def run_until_exit(self, started_unix_s: float) -> Exit:
         """Follow and store the task's saves, and return the container's exit."""
@@ -184,6 +188,8 @@ class Checkpointer:
         save = self._saves.complete(is_scanned=is_scanned)
         for state, snapshot in self._candidates.values():
             if save is not None and save.state == state:
+                if self._newest is not None and self._newest[0].state != state:
+                    self._preceding = self._newest
                 self._newest = save, snapshot
 
     def _add_candidate(self, pids: Collection[int], is_paused: bool) -> None:
@@ -380,8 +386,7 @@ class Checkpointer:
         # A full disk cuts a save short as a kill does.
         is_killed |= shutil.disk_usage(self._work.paths(self._allocation)[0]).free < FULL_BYTES
         ended_unix_s = result.ended_unix_s or saves.now_s
-        # A short interval does not shorten the time from an exception to the exit.
-        doubtful_s = ended_unix_s - (1 if is_killed else QUIET_S)
+        doubtful_s = ended_unix_s - (1 if is_killed else UNWIND_S)
         if self._stop_unix_s <= ended_unix_s + POLL_S_MIN:
             doubtful_s = self._stop_unix_s
         if result.timed_out:
@@ -398,7 +403,9 @@ class Checkpointer:
 
     async def _with_earlier_save(self, report: CheckpointReport, result: Result) -> CheckpointReport:
         """Store the save before an interrupted one, unless it is stored already or its files are gone."""
-        if self._newest is None or 0 < result.doubtful_since_unix_s <= self._newest[0].since_s:
+        if self._newest is not None and 0 < result.doubtful_since_unix_s <= self._newest[0].since_s:
+            self._newest, report = self._preceding, replace(report, latest=None)
+        if self._newest is None:
             return replace(report, latest=None)
         save, snapshot = self._newest
         latest = report.latest

@@ -299,6 +299,20 @@ def test_reported_kill_keeps_an_earlier_save_that_was_stored_after_the_last_writ
         assert files(shell, running(shell, job, after=[run])[0]) == {"model.pt": "2", "optimizer.pt": "2"}
 
 
+@pytest.mark.parametrize("option", [EVERY, ("--resume",)])
+@pytest.mark.parametrize(("sizes", "counts"), [((2000,), False), ((2000, 500), False), ((2000, 3000), True)])
+@with_shell
+def test_slow_exit_after_a_failure_is_no_pause(shell: Shell, option: tuple, sizes: tuple, counts: bool) -> None:
+    job, (run,) = start(shell, *option, "--retries", 1, hosts=1)
+    write(shell, run, model="1" * 2000, optimizer="1" * 2000)
+    shell.advance(30)
+    write(shell, run, **{name: "2" * size for name, size in zip(("model", "optimizer"), sizes, strict=False)})
+    shell.advance(40)
+    exit_with(shell, run, exit_code=1)
+    resumed = files(shell, running(shell, job, after=[run])[0])
+    assert {name: text[0] for name, text in resumed.items()} == dict.fromkeys(("model", "optimizer"), "12"[counts])
+
+
 @with_shell
 def test_half_save_does_not_count_if_the_kernel_refuses_to_watch(shell: Shell, monkeypatch) -> None:
     monkeypatch.setattr(artifact_watch._libc, "inotify_init1", lambda _: -1)
