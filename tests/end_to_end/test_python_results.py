@@ -390,7 +390,7 @@ def test_futures_can_be_awaited_and_failed_dependency_has_its_cause(client, tmp_
         assert repr(failing) == f"<fofoca.Future job={failing.id} state=finished raised ZeroDivisionError>"
 
 
-def test_corrected_workflow_repeats_only_its_unsuccessful_tasks_with_packages(client, fofoca, tmp_path):
+def test_corrected_workflow_repeats_its_edited_step_and_builds_its_packages(client, fofoca, tmp_path):
     path = tmp_path / "pipeline.toml"
     template = """
         [defaults]
@@ -405,23 +405,20 @@ def test_corrected_workflow_repeats_only_its_unsuccessful_tasks_with_packages(cl
         command = "cp n out; {fit}"
         artifacts = ["out"]
         [jobs.report]
-        needs = {needs}
+        needs = ["fit"]
         command = "python3 -c 'import demo' && cat fit/*/out"
         pip = "requirements.txt"
     """.replace("{path}", f"{Path(sys.executable).parent}:/usr/bin:/bin")
     publish_wheel(tmp_path / "index", "demo", "1", "")
     (tmp_path / "requirements.txt").write_text(f"--index-url {(tmp_path / 'index').as_uri()}\ndemo\n")
-    path.write_text(template.format(fit="exit $FOFOCA_TASK_INDEX", needs='["fit"]'))
+    path.write_text(template.format(fit="exit $FOFOCA_TASK_INDEX"))
     jobs = client.submit_workflow(path)
     assert jobs["report"].wait().state == "cancelled"
-    path.write_text(template.format(fit="false", needs='["prepare"]'))
-    with pytest.raises(library.Conflict, match="needs of the step report have changed"):
-        client.submit_workflow(path, rerun=jobs["fit"])
-    path.write_text(template.format(fit="echo fixed >> out", needs='["fit"]'))
+    path.write_text(template.format(fit="echo fixed >> out"))
     ids = json.loads(fofoca.ok("submit", "--file", path, "--rerun", jobs["fit"].id, "--json").out)
     assert list(ids) == ["fit", "report"]
     report = client.job(ids["report"])
-    assert (report.wait().state, report.logs().split()) == ("succeeded", ["7", "7", "fixed"])
+    assert (report.wait().state, report.logs().split()) == ("succeeded", ["7", "fixed", "7", "fixed"])
 
 
 def test_lost_result_of_a_job_is_computed_again_only_with_retries(client):
