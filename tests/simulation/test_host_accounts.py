@@ -44,6 +44,8 @@ async def assert_access(cluster, job, *, allowed, refused, rerun_status):
             for node in cluster.hosts:
                 response = await cluster.request(node, method, f"/v1/jobs/{job}{suffix}", json=body, **caller)
                 found.add(response.status_code)
+                if response.status_code == 201:  # A job has only one unfinished rerun of all its tasks.
+                    await cluster.request(node, "DELETE", f"/v1/jobs/{job}?reruns=1", **caller)
         return found
 
     for action in ACTIONS:

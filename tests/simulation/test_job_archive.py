@@ -300,7 +300,7 @@ async def test_archived_job_is_accepted_as_an_input(cluster):
 async def test_large_array_is_read_and_copied_in_pieces(cluster, monkeypatch):
     for module in ("segment_file", "segments"):
         monkeypatch.setattr(f"node.history.{module}.PIECE_BYTES", 1024)
-    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 10)
+    monkeypatch.setattr("scheduler.home.job_records.PACKED_TASKS_MIN", 10)
     monkeypatch.setattr("scheduler.home.retention.ENDED_TASKS_MAX", 100)
     monkeypatch.setattr("node.history.archive.CACHED_TASKS_MIN", 10)
     await cluster.start([HOST] * 2)

@@ -295,7 +295,7 @@ def run_with_faults(seed: int):
 @pytest.mark.parametrize("batch", range(2))
 @pytest.mark.slow
 def test_task_ranges_keep_invariants_under_fault_injection(batch, monkeypatch):
-    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 2)  # simulated arrays are too small otherwise
+    monkeypatch.setattr("scheduler.home.job_records.PACKED_TASKS_MIN", 2)  # simulated arrays are too small otherwise
     results = [run_with_faults(seed) for seed in range(batch * 8, batch * 8 + 8)]
     assert not [format_world(result) for result in results if not result.passed]
     assert sum(result.figures["in ranges"] for result in results) > 500

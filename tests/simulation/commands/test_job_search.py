@@ -160,7 +160,7 @@ def test_job_in_both_the_ledger_and_the_archive_counts_once(shell, monkeypatch):
 
 @with_shell
 def test_search_and_workflows_reach_the_archive(shell, monkeypatch):
-    monkeypatch.setattr("scheduler.home.jobs.PACKED_TASKS_MIN", 2)
+    monkeypatch.setattr("scheduler.home.job_records.PACKED_TASKS_MIN", 2)
     monkeypatch.setattr("node.history.facets.BATCH_JOBS", 2)
     api = start_site(shell, ha=False, host=HOST)
     shell.ok("settings", "set", "account/optics", "users=ana")
