@@ -35,6 +35,7 @@ FEATURE_DESCRIPTIONS = {
     "sysctls": "sysctls",
     "systemd": "running systemd",
     "root_volume": "a volume at /",
+    "result_file": "a result file",
 }
 """How error messages describe each runtime feature to a user."""
 
