@@ -7,13 +7,13 @@ and the container's limits, quotas, charges and all reports read it there.
 
 from msgspec.structs import replace
 
+from scheduler.model.gpus import GPU as GPU
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.shape import Layout, NodeShare
 from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.spec.sizing import MemoryUnit, Sizing
 
-GPU = "gpu"
 SCRIPT_LIMIT_BYTES_MIN = 30 << 20
 """The memory limit of a script that requests less, because a shell needs it to start."""
 _WHOLE_NODE_NAMES = {MemoryUnit.CORE: "cores", MemoryUnit.NODE: "cores-only"}

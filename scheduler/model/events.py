@@ -17,6 +17,7 @@ from typing import NamedTuple
 import msgspec
 
 from scheduler.model.condition import Condition
+from scheduler.model.gpus import Gpu
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import WatchedJobStatus
 from scheduler.model.notice import Notice
@@ -356,6 +357,8 @@ class ResourcesMeasured(Event, frozen=True, gc=False):
     """The usage of all tasks together in the period of `tasks`, including tasks that were too short to be listed."""
     withdrawn: tuple[tuple[str, int], ...] = ()
     """See `Report.withdrawn`."""
+    gpus: tuple[Gpu, ...] = ()
+    """The GPUs that `allocatable` and `withdrawn` count. Empty if they are only a number in the configuration."""
 
 
 class MemoryMeasured(Event, frozen=True, gc=False):

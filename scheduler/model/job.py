@@ -16,6 +16,7 @@ from typing import NamedTuple
 import msgspec
 
 from scheduler.model.environment import EnvironmentReference
+from scheduler.model.gpus import GPU, NO_NEED, GpuNeed
 from scheduler.model.layout import RANK_STRIDE
 from scheduler.model.ranges import Ranges, positions_in, sequence_of, union_ranges
 from scheduler.model.reasons import Limit
@@ -236,6 +237,7 @@ class JobParts(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, kw_onl
     """The most memory with which a task runs again after it has exceeded its limit, or 0 for no such retries."""
     max_failures: int = 0
     """The number of failed or lost tasks after which an array starts no more, or 0 for no limit."""
+    gpu: GpuNeed = NO_NEED
 
 
 class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
@@ -276,6 +278,11 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     """The amounts that `rows.resources` stands for (see `row_sizes.py`). Users cannot set this field."""
     own_variables: tuple[str, ...] | None = None
     """The names that the submitter has set, if the rest of `env` is known to come from the submitter's shell."""
+
+    @property
+    def has_gpu_part(self) -> bool:
+        """Whether each task gets a part of one GPU."""
+        return self.gpu != NO_NEED and not self.request.get(GPU) and not (self.gang is not None and self.gang.gpus)
 
     @property
     def original_job(self) -> int:

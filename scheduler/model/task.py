@@ -56,6 +56,10 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The number of GPUs on each of `gang_nodes`. Empty unless the gang is flexible and has GPUs."""
     grant: Resources | None = None
     """See `TaskRecord.grant`."""
+    gpus: tuple[str, ...] = ()
+    """The `Gpu.id` of each GPU that the node has chosen. Empty if it lists none, or if an earlier release chose."""
+    gpu_part_bytes: int = 0
+    """The memory that the task may use on its one shared GPU, or 0 if it has whole GPUs or none."""
 
     @property
     def single(self) -> bool:
