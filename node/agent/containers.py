@@ -47,7 +47,7 @@ from node.host.device_watch import DeviceWatch
 from node.host.devices.cores import CorePool, cores_by_memory_node
 from node.host.devices.cpu_topology import read_cores
 from node.host.devices.dedicated_cores import DedicatedCores
-from node.host.devices.device_instances import Instances, amounts, rules, usable, withdrawn_amounts
+from node.host.devices.device_instances import GPU, Instances, amounts, rules, usable, withdrawn_amounts
 from node.host.devices.device_pool import DevicePool
 from node.host.inventory import (
     Inventory,
@@ -75,6 +75,7 @@ from scheduler.placement.requirements import (
     IMAGES,
     INIT,
     INSTANCES,
+    NO_CDI_SPEC,
     PREFETCH,
     PULLS,
     REGISTRY,
@@ -372,12 +373,13 @@ class NodeContainers:
                 offered = build(unavailable=unavailable)
             return offered
 
-        def volume_labels() -> dict[str, str]:
+        def dynamic_labels() -> dict[str, str]:
             volumes = base.host_volumes
             offered = allowance_labels(
                 volumes.revision, frozenset(volumes.errors), has_quota=base.volumes.are_offered()
             )
-            return offered | volumes.labels()
+            lacks_spec = any(gpu.needs_host_software for gpu in base.devices.described.get(GPU, ()))
+            return offered | volumes.labels() | ({NO_CDI_SPEC: "true"} if lacks_spec else {})
 
         meter = UsageMeter(
             inventory=base.inventory,
@@ -386,7 +388,7 @@ class NodeContainers:
             containers=runtime.meter,
             check_fault=self._fault_check(base),
             period_s=period_s,
-            dynamic_labels=volume_labels,
+            dynamic_labels=dynamic_labels,
             startup_fault=startup_fault,
             has_all_cores=self._config.resources.cpu_milli is None,
         )

@@ -9,6 +9,7 @@ from collections.abc import Iterator, Mapping
 from functools import lru_cache
 from operator import attrgetter
 
+from scheduler.model.allocated import GPU, has_all_gpus
 from scheduler.model.job import Constraint, JobSpec, Operator, format_constraint
 from scheduler.model.options import OPTIONS
 from scheduler.model.report import RANGES, Report
@@ -65,6 +66,8 @@ HOMES_DIFFER = "homes-unshared"
 """The label of a node whose `homes` is not the directory that the other nodes use."""
 HOMES_DIFFERENCE = f"{VOLUME_STATE}{HOMES}:difference"
 """The label with the reason for HOMES_DIFFER."""
+NO_CDI_SPEC = "gpus-without-cdi"
+"""The label of a node whose GPUs work only with the host's software, because no CDI spec lists their libraries."""
 CORE = "core"
 MEMORY_NODE = "memory-node"
 """The names of the maximums for a node's highest core number and highest NUMA node number."""
@@ -112,7 +115,18 @@ MISSING_GRANTS = {
 
 def is_capability_label(label: str) -> bool:
     """Return whether a label advertises a node's features, as opposed to being set by an operator for placement."""
-    feature_labels = (LIMITS, DISKS, DEVICES, RANGES, CPU_BINDING, PULLS, IMAGES, SERVICES, *MISSING_GRANTS)
+    feature_labels = (
+        LIMITS,
+        DISKS,
+        DEVICES,
+        RANGES,
+        CPU_BINDING,
+        PULLS,
+        IMAGES,
+        SERVICES,
+        NO_CDI_SPEC,
+        *MISSING_GRANTS,
+    )
     return label in feature_labels or label.startswith((MAXIMUM, VOLUME_STATE))
 
 
@@ -150,6 +164,8 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
         implied += topology_constraints(spec.gang) + component_constraints(spec) + shape_constraints(spec)
     if spec.has_image:
         implied = (_HAS_CONTAINERS, *implied)
+        if _uses_gpus(spec):
+            implied = (*implied, _HAS_CDI_SPEC)
     shares_network = spec.network == networking.SHARED
     host_needs = tuple(user.needs(spec.user, spec.script, spec.image, spec.network))
     published = spec.service.publish if spec.service is not None else ()
@@ -188,6 +204,13 @@ def requirements(spec: JobSpec) -> tuple[Constraint, ...]:
     )
 
 
+def _uses_gpus(spec: JobSpec) -> bool:
+    gang = spec.gang
+    if gang is not None and (gang.gpus or any(GPU in component.extra for component in gang.components)):
+        return True
+    return bool(spec.request.get(GPU)) or spec.has_gpu_part or has_all_gpus(spec)
+
+
 def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
     """Return the request with the exclusive cores of `limits` added as an extra resource."""
     if not (request.extra or limits.exclusive_cores):
@@ -199,6 +222,7 @@ def with_exclusive_cores(request: Resources, limits: Limits) -> Resources:
 
 
 _HAS_CONTAINERS = Constraint(RUNTIME, Operator.NOT_IN, (PLAIN_PROCESSES,))
+_HAS_CDI_SPEC = Constraint(NO_CDI_SPEC, Operator.ABSENT, ())
 _SHARES_HOMES = Constraint(HOMES_DIFFER, Operator.ABSENT, ())
 _SCRIPTS = Constraint(user.HOST, Operator.HAS, (user.SCRIPTS,))
 _ANY_SCRIPTS = Constraint(
@@ -286,7 +310,7 @@ def describe_missing(constraint: Constraint) -> str:
             return f"no {constraint.label.removesuffix('s')} named {value}"
         case Operator.EXISTS:
             return f"no label {constraint.label}"
-        case Operator.ABSENT:
+        case Operator.ABSENT if constraint != _HAS_CDI_SPEC:
             return f"the label {constraint.label} is present"
         case Operator.EVEN:
             return f"spreading over {constraint.label} requires the next task on {value}"
@@ -303,6 +327,8 @@ def describe_missing(constraint: Constraint) -> str:
 def _describe_condition(constraint: Constraint) -> str:
     if constraint == _HAS_CONTAINERS:
         return "no containers, which an image needs"
+    if constraint == _HAS_CDI_SPEC:
+        return "no CDI spec, which an image needs for GPUs (omit the image, or run `fofoca node check` on the node)"
     if volumes := pinned_volumes(constraint):
         names = ", ".join(f'"{name}"' for name in volumes)
         subject = f"volumes {names} are" if len(volumes) > 1 else f"volume {names} is"

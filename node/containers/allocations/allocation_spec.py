@@ -41,5 +41,7 @@ async def allocation_spec(services: RunnerServices, allocation: Allocation, imag
     spec = services.work.add(spec, allocation.spec.files)
     spec = services.credentials.add(spec, allocation)
     spec = await services.limiter.add(spec, allocation.spec.limits)
+    if allocation.spec.is_batch_script:
+        spec = services.devices.without_selectors(spec)
     spec = without_unsupported(spec, services.runtime.features)
     return await services.host.isolate(spec, allocation)

@@ -10,6 +10,7 @@ and removes the groups.
 - `memory_pool.py` limits the total memory of all containers.
 - `values.py` writes values that affect several groups.
 - `devices.py` configures the v1 device controller.
+- `device_memory.py` finds the region that limits a GPU's memory.
 - `files.py` reads and writes control files.
 
 The package is independent of LXC's configuration, jobs and trio. All calls are synchronous and normally take

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Mapping
 
 import msgspec
 
+from node.host.cgroups.device_memory import DMEM
 from node.host.cgroups.limits import DiskRate, Limits
 
 Values = Mapping[str, str]
@@ -216,6 +217,10 @@ def _io_max(limits: Limits) -> Values:
         return " ".join(f"{key}={rate or 'max'}" for key, rate in rates.items())
 
     return {disk.device: format_rates(disk) for disk in limits.disks}
+
+
+def _device_memory(limits: Limits) -> Values:
+    return {region: str(size_bytes) for region, size_bytes in limits.device_memory}
 
 
 def _huge_page_file(page: str, suffix: str, unlimited: str) -> ControlFile:
@@ -452,6 +457,7 @@ CGROUP_SETTINGS = (
         )
         for page in _PAGE_BYTES
     ),
+    CgroupSetting(DMEM, v1=(), v2=(ControlFile(DMEM, ("dmem.max",), _device_memory),)),
     CgroupSetting(
         "net-class",
         v1=(

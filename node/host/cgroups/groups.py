@@ -49,7 +49,7 @@ PIVOT = "_pivot"
 SUPERVISORS = "_supervisors"
 VISIBLE_CONTROLLERS_V1 = ("memory", "cpu", "cpuacct", "cpuset", "pids")
 """The v1 controllers whose files programs read to find their limits. The JVM ignores all of them if one is missing."""
-CONTROLLERS_V2 = ("cpu", "memory", "pids", "cpuset", "io", "hugetlb")
+CONTROLLERS_V2 = ("cpu", "memory", "pids", "cpuset", "io", "hugetlb", "dmem")
 REMOVE_TIMEOUT_S = 2.0
 GROUP_MODE = 0o755
 WRITES_CACHE_SIZE = 64

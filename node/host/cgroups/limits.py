@@ -43,6 +43,8 @@ class ExtraLimits:
     huge_pages: tuple[HugePageLimit, ...] = ()
     net_class: int = 0
     """The class id in net_cls format: `major << 16 | minor`."""
+    device_memory: tuple[tuple[str, int], ...] = ()
+    """The bytes for each region of the `dmem` controller."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

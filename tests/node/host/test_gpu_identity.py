@@ -162,6 +162,18 @@ async def test_gpu_task_does_not_inherit_the_submitters_selection(host: Host) ->
 
 
 @pytest.mark.parametrize(
+    ("offered", "shared", "is_kept"), [(1, "fuse", False), (1, "nvidia1", True), (0, "fuse", True)]
+)
+def test_script_keeps_its_selection_only_for_unmanaged_gpus(
+    host: Host, offered: int, shared: str, is_kept: bool
+) -> None:
+    grants = host.start_agent(host.describe(gpus(0)) if offered else {})
+    limits = AdditionalLimits(devices=(Device(Path(host.device(shared)), "c 1:3 rw"),))
+    spec = ContainerSpec(name="job", argv=("true",), env=(("CUDA_VISIBLE_DEVICES", "3"), ("A", "3")), limits=limits)
+    assert grants.without_selectors(spec).env == (spec.env if is_kept else (("A", "3"),))
+
+
+@pytest.mark.parametrize(
     ("shared", "uuids", "visible"),
     [
         ("nvidia0", True, "GPU-1,GPU-10"),

@@ -92,6 +92,12 @@ class DeviceGrants:
         limits = replace(spec.limits, devices=(*spec.limits.devices, *devices))
         return replace(spec, limits=limits, env=tuple(env.items()), host_files=files)
 
+    def without_selectors(self, spec: ContainerSpec) -> ContainerSpec:
+        """Return a batch script's spec without GPU_SELECTORS, unless they can select GPUs that are not assigned."""
+        if not (self._isolated and self._pool.instances.get(GPU)) or _gpu_files(spec.limits.devices):
+            return spec
+        return replace(spec, env=tuple((name, value) for name, value in spec.env if name not in GPU_SELECTORS))
+
     async def assign(self, container: str, request: Resources, *, all_gpus: bool) -> Instances:
         """Assign devices to a container, or return those that it already has. Raises HostError on failure."""
         requested = dict(request.extra)

@@ -187,6 +187,8 @@ class Limiter:
         requested_paths = {device.path for device in limits.devices}
         if extra_devices := [device for device in spec.limits.devices if device.path not in requested_paths]:
             limits = replace(limits, devices=(*limits.devices, *extra_devices))
+        if device_memory := spec.limits.groups.device_memory:
+            limits = replace(limits, groups=replace(limits.groups, device_memory=device_memory))
         if not self._swaps:
             return limits
         swap_bytes = max(requested.swap_bytes, spec.memory_bytes)

@@ -5,7 +5,17 @@ from pathlib import Path
 
 import pytest
 
-from node.host.cgroups import CgroupError, Cgroups, DiskRate, Hierarchy, HugePageLimit, Layout, Limits, detect
+from node.host.cgroups import (
+    CgroupError,
+    Cgroups,
+    DiskRate,
+    Hierarchy,
+    HugePageLimit,
+    Layout,
+    Limits,
+    detect,
+    device_memory,
+)
 from node.host.cgroups.control_files import CGROUP_SETTINGS, ControlWrite, diff_writes, order_memory_writes
 
 V1 = """\
@@ -67,6 +77,37 @@ def test_v2_limits_use_v2_files_and_units() -> None:
         ("cpu.max", "150000 100000"),
         ("pids.max", "64"),
     ]
+
+
+@pytest.mark.parametrize(
+    ("bus", "region"),
+    [
+        ("00000000:B3:00.0", "nvidia/0000:b3:00/vidmem"),
+        ("0000:03:00.0", "drm/0000:03:00.0/vram"),
+        ("0000:04:00.0", "drm/0000:04:00.0/vram0"),
+        ("0000:03:00.1", ""),
+        ("0000:05:00.0", ""),
+        ("", ""),
+    ],
+)
+def test_gpu_has_a_dmem_region_only_if_one_covers_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, bus: str, region: str
+) -> None:
+    monkeypatch.setattr(device_memory, "CAPACITY", tmp_path / "dmem.capacity")
+    assert device_memory.memory_region(bus) == ""
+    drm = ("03:00.0/vram", "04:00.0/vram0", "04:00.0/stolen", "05:00.0/vram0", "05:00.0/vram1")
+    names = ("nvidia/0000:b3:00/vidmem", *(f"drm/0000:{name}" for name in drm))
+    device_memory.CAPACITY.write_text("".join(f"{name} 8589934592\n" for name in names))
+    assert device_memory.memory_region(bus) == region
+
+
+def test_gpu_memory_limit_is_written_to_the_containers_group(tmp_path: Path) -> None:
+    limit = tmp_path / "fofoca/job/payload/dmem.max"
+    limit.parent.mkdir(parents=True)
+    limit.touch()
+    cgroups = Cgroups("fofoca", Layout((Hierarchy(tmp_path, frozenset({"dmem"}), unified=True),)))
+    cgroups.update("job", Limits(), Limits(device_memory=(("drm/0000:03:00.0/vram", 1 << 30),)))
+    assert limit.read_text() == "drm/0000:03:00.0/vram 1073741824"
 
 
 def test_container_without_limits_causes_no_cgroup_writes() -> None:
