@@ -208,6 +208,7 @@ class Scheduler(Queries):
             events.ContainerEvents: self._on_container_events,
             events.ContainerStarted: executor.on_started,
             events.ContainerCondition: executor.on_condition,
+            events.GpusMeasured: executor.on_gpus_measured,
             events.DeviceError: executor.device_guard.on_error,
             events.ContainerEnded: executor.on_ended,
             events.RangeProgressed: executor.ranges.on_progress,

@@ -13,6 +13,7 @@ from node.agent import plain_processes, user_programs
 from node.agent.data_directory import DataDirectory
 from node.agent.device_changes import DeviceChanges
 from node.agent.edges import Edges
+from node.agent.gpu_meter import GpuMeter
 from node.agent.isolation_gaps import GapWatch
 from node.agent.parts import BaseParts
 from node.base import lab_hints, logs
@@ -156,7 +157,8 @@ class NodeContainers:
             base.runtime.allow_devices(rules(usable(described)))
             meter.set_inventory(self.inventory(base.runtime, described))
 
-        await DeviceChanges(self._name, base.devices, grants, offer, post, base.events.local.emit).run()
+        gpu_meter = GpuMeter(partial(grants.holders_of, GPU), base.runtime.meter.processes_by_name, post)
+        await DeviceChanges(self._name, base.devices, grants, offer, post, base.events.local.emit, gpu_meter).run()
 
     def _exclusive_cores(self, runtime: Runtime) -> int:
         requested = self._config.limits.exclusive_cores_max

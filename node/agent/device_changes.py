@@ -2,6 +2,7 @@
 
 from collections.abc import Callable, Iterator, Sequence
 
+from node.agent.gpu_meter import GpuMeter
 from node.base import logs
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.host.device_watch import DeviceWatch, Xids
@@ -27,6 +28,7 @@ class DeviceChanges:
         offer: Callable[[Instances], None],
         post: Callable[[ContainerEvent], None],
         emit: Callable[[Sequence[Notice]], None],
+        meter: GpuMeter,
     ) -> None:
         self._node = node
         self._watch = watch
@@ -34,6 +36,7 @@ class DeviceChanges:
         self._offer = offer
         self._post = post
         self._emit = emit
+        self._meter = meter
 
     async def run(self) -> None:
         self._report({}, self._watch.described)
@@ -49,6 +52,7 @@ class DeviceChanges:
                 self._report_xid(gpu, xid)
             if gpu.has_failed:  # This repeats at each poll, because the tasks can be older than this agent.
                 self._notify_tasks(gpu, f"{GPU} {gpu.index} of {self._node} failed: {gpu.fault}", is_fatal=True)
+        await self._meter.measure(described.get(GPU, ()), self._watch.driver.view)
 
     def _report_xid(self, gpu: DeviceInstance, xid: int) -> None:
         text = f"{GPU} {gpu.index} of {self._node} reported Xid {xid}"

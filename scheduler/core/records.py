@@ -44,6 +44,7 @@ from scheduler.core.effects import Effects
 from scheduler.model.condition import FreezeTotals, FrozenFor
 from scheduler.model.encoding import Encoder
 from scheduler.model.environment import Base, EnvironmentReference, SharedEnvironment
+from scheduler.model.gpu_usage import GpuTally
 from scheduler.model.job import JobRecord
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 
@@ -94,6 +95,7 @@ class AllocationRecord(msgspec.Struct, frozen=True, gc=False):
     """The reason why the allocation is being evicted, if the node ran out of overcommitted resources."""
     spec_key: str = ""
     """If set, the allocation's spec is incomplete, and the complete one has this key in `ALLOCATION_SPECS`."""
+    gpus: tuple[GpuTally, ...] = ()
 
 
 def put_job(fx: Effects, record: JobRecord) -> int:

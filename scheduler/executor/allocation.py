@@ -6,6 +6,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import AllocationRecord
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor
+from scheduler.model.gpu_usage import GpuTally
 from scheduler.model.messages import Admit
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint, Result
 
@@ -58,6 +59,7 @@ class LocalAllocation:
     update_revision: int = 0
     """The revision of the latest limit change that the home node requested."""
     result: Result | None = None
+    gpus: tuple[GpuTally, ...] = ()
 
     @property
     def live(self) -> bool:
@@ -67,7 +69,13 @@ class LocalAllocation:
     def write(self, fx: Effects) -> None:
         """Persist the state that a restarted agent needs for this allocation."""
         record = AllocationRecord(
-            self.allocation, self.result, self.unhealthy, self.frozen_for, self.freeze_totals, self.eviction_reason
+            self.allocation,
+            self.result,
+            self.unhealthy,
+            self.frozen_for,
+            self.freeze_totals,
+            self.eviction_reason,
+            gpus=self.gpus,
         )
         self.rows.put(fx, record)
 

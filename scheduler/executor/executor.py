@@ -26,6 +26,7 @@ from scheduler.executor.disk_guard import DiskGuard
 from scheduler.executor.draining import DrainState
 from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.gang_reservations import GangReservations
+from scheduler.executor.gpu_tallies import GpuTallies
 from scheduler.executor.holds import NodeHolds
 from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.executor.leader_updates import OnTaskEnded
@@ -58,10 +59,12 @@ from scheduler.model.events import (
     ContainerStarted,
     ContainerThawed,
     ContainerUpdated,
+    GpusMeasured,
     MemoryMeasured,
     ResourcesMeasured,
     StopOrphans,
 )
+from scheduler.model.gpu_usage import combine
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -141,6 +144,7 @@ class Executor(Component):
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites, self.site_watch)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.device_guard = DeviceGuard(node, self._evict)
+        self._gpu_tallies = GpuTallies(node)
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
         self._cpu_reports = CpuReports(node)
@@ -204,6 +208,7 @@ class Executor(Component):
                 freeze_totals=record.stood,
                 eviction_reason=record.sent_away,
                 result=record.result,
+                gpus=record.gpus,
             )
             if record.result is None:
                 self._track(fx, local)
@@ -239,6 +244,9 @@ class Executor(Component):
             fx.notify(Notice(NoticeKind.NODE_UNFIT, format_notice_text(event.fault), node=self._me))
         elif had_fault and not event.fault:
             fx.notify(Notice(NoticeKind.NODE_FIT, "able to run tasks again", node=self._me))
+
+    def on_gpus_measured(self, fx: Effects, event: GpusMeasured) -> None:
+        self._gpu_tallies.on_measured(fx, event)
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
         self.site_watch.on_memory_measured(fx, event)
@@ -410,6 +418,8 @@ class Executor(Component):
             if local.allocation.spec.request.get(WHOLE_NODE):
                 allocatable = self.capacity.allocatable
                 local.result = replace(local.result, whole_node=(allocatable.cpu_milli, allocatable.memory_bytes))
+            if local.gpus:
+                local.result = replace(local.result, gpu=combine(gpu.usage(event.result.run_s) for gpu in local.gpus))
             local.result = self.memory_guard.annotate_result(local, local.result)
             fx.count(Count.ATTEMPT_ENDED)
             fx.count(Count.ATTEMPT_FAILED, int(local.result.failed))

@@ -435,6 +435,32 @@ class DeviceError(ContainerEvent, frozen=True, gc=False):
     is_fatal: bool
 
 
+class GpuUse(msgspec.Struct, frozen=True, gc=False):
+    """The current usage of one GPU, or that of one task's processes on it. None means that a value is unknown."""
+
+    percent: float | None = None
+    """The part of the time in which the GPU ran a kernel."""
+    memory_bytes: int | None = None
+
+
+class GpuSample(msgspec.Struct, frozen=True, gc=False):
+    """One reading of a GPU or a MIG slice."""
+
+    index: int
+    use: GpuUse
+    tasks: tuple[tuple[AllocationId, GpuUse], ...] = ()
+    """Each running task that has the GPU or a part of it, with the usage of its own processes."""
+    watts: float | None = None
+    """The mean power since the previous reading."""
+    size_bytes: int | None = None
+
+
+class GpusMeasured(ContainerEvent, frozen=True, gc=False):
+    """A reading of this node's GPUs. While a task has one, it arrives every few seconds and before a task's failure."""
+
+    gpus: tuple[GpuSample, ...]
+
+
 class ContainerEnded(ContainerEvent, frozen=True, gc=False):
     """A container exited, or failed to start (`result.error`). Recovery also reports exits with this event."""
 

@@ -7,6 +7,7 @@ import msgspec
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport
 from scheduler.model.condition import FreezeTotals
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.job import JobSpec, OnLost, State
 from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
@@ -151,6 +152,8 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     """The flat JSON object that a batch task reported, as text, or else a sentence about why it is invalid, or ""."""
     checkpoint: CheckpointReport | None = None
     """The last complete save of an attempt that can be resumed. It is None in results from release 0.10 or older."""
+    gpu: GpuUsage | None = None
+    """None if the attempt had no GPU, or if it ended before the first reading."""
 
     @property
     def success(self) -> bool:

@@ -19,7 +19,7 @@ class GpuDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `state`: free, allocated or withdrawn.
     - `reason`: why the GPU is withdrawn, or why only some jobs can use it.
     - `utilization`: the fraction of the driver's last sampling period in which a kernel ran.
-    - `processes`: the number of compute processes, including those that Fofoca did not start.
+    - `processes`: the number of processes, including those that Fofoca did not start.
     """
 
     index: int
@@ -56,5 +56,5 @@ def _document(gpu: DeviceInstance, measured: Gpu, *, is_held: bool) -> GpuDocume
         used_memory_bytes=measured.used_memory_bytes,
         memory_bytes=measured.memory_bytes,
         power_watts=None if measured.power_milliwatts is None else measured.power_milliwatts / 1000,
-        processes=measured.processes,
+        processes=None if measured.processes is None else len(measured.processes),
     )

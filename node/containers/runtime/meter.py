@@ -60,7 +60,7 @@ class Meter(ABC):
         names = tuple(self._index.running)
 
         def scan() -> Mapping[str, int]:
-            return deleted_file_usage(self._processes_by_name(names), self._index.root, files=files)
+            return deleted_file_usage(self.processes_by_name(names), self._index.root, files=files)
 
         if self._scans.available_tokens:
             with trio.move_on_after(OPEN_FILES_TIMEOUT_S):
@@ -73,11 +73,12 @@ class Meter(ABC):
         names = tuple(self._index.running)
 
         def scan() -> Mapping[str, int]:
-            return {name: written_bytes(pids) for name, pids in self._processes_by_name(names).items()}
+            return {name: written_bytes(pids) for name, pids in self.processes_by_name(names).items()}
 
         return await trio.to_thread.run_sync(scan, abandon_on_cancel=True)
 
-    def _processes_by_name(self, names: Iterable[str]) -> dict[str, Iterable[int]]:
+    def processes_by_name(self, names: Iterable[str]) -> dict[str, Iterable[int]]:
+        """Return the pids of each of these containers that still exists. This call blocks."""
         processes = {}
         for name in names:
             with suppress(OSError, KeyError):  # The container has been removed meanwhile.

@@ -25,6 +25,15 @@ CLOSED_INTERVAL_MAX_S = 600.0
 CPU_SHARE_MAX = 0.008
 """The part of a core that repeated starts of the child may use. Slower starts lengthen the interval."""
 UNLISTED = "the driver does not list it"
+_USAGE_FIELDS = ("utilization_percent", "used_memory_bytes", "power_milliwatts", "energy_millijoules", "processes")
+
+
+class GpuProcess(msgspec.Struct, frozen=True):
+    """A compute or graphics process on a GPU. Its pid may belong to another namespace than the agent's."""
+
+    pid: int
+    memory_bytes: int | None = None
+    utilization_percent: float | None = None
 
 
 class Gpu(msgspec.Struct, frozen=True):
@@ -39,13 +48,17 @@ class Gpu(msgspec.Struct, frozen=True):
     failure: str = ""
     """The reason why the GPU cannot run programs until it has been recovered."""
     has_mig: bool = False
+    distances: Mapping[str, int] = frozendict()
+    """The distance to each other GPU by UUID: 0 for NVLink, and else more for a more remote common PCI ancestor."""
     utilization_percent: int | None = None
     used_memory_bytes: int | None = None
     power_milliwatts: int | None = None
-    processes: int | None = None
+    energy_millijoules: int | None = None
+    """A counter that starts when the driver is loaded."""
+    processes: tuple[GpuProcess, ...] | None = None
 
     def without_usage(self) -> Gpu:
-        return Gpu(self.uuid, self.minor, self.model, self.bus, self.memory_bytes, self.failure, self.has_mig)
+        return replace(self, **dict.fromkeys(_USAGE_FIELDS))
 
 
 class Reading(msgspec.Struct, frozen=True):

@@ -6,11 +6,13 @@ setting of a GPU. It imports nothing from Fofoca and runs on Python 3.12, so tha
     echo | python3 nvml_reader.py
 """
 
+import itertools
 import json
 import sys
 import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from statistics import fmean
 from typing import Any
 
 import pynvml as nvml
@@ -29,6 +31,28 @@ RECOVERY_ACTIONS = {
 FAILURES = {nvml.NVML_ERROR_GPU_IS_LOST: LOST, nvml.NVML_ERROR_RESET_REQUIRED: NEEDS_RESET}
 XIDS_MAX = 64
 """The number of errors in one reading. The driver queues the others."""
+NVLINK = 0
+"""The distance between linked GPUs. Any other is 1 plus NVML's level of the closest common PCI ancestor."""
+WINDOW_S = 5
+"""The age of the oldest sample that counts towards the utilization of a process."""
+
+
+def _processes(handle: Any) -> list[dict[str, object]]:
+    listed = nvml.nvmlDeviceGetComputeRunningProcesses(handle) + nvml.nvmlDeviceGetGraphicsRunningProcesses(handle)
+    memory = {process.pid: process.usedGpuMemory for process in listed}  # A process can be in both lists.
+    samples = []
+    if memory:
+        with suppress(nvml.NVMLError):  # The driver has no samples, or the GPU is divided with MIG.
+            samples = nvml.nvmlDeviceGetProcessUtilization(handle, round((time.time() - WINDOW_S) * 1e6))
+    percents: dict[int, list[int]] = {}
+    for sample in samples:
+        percents.setdefault(sample.pid, []).append(max(sample.smUtil, sample.encUtil, sample.decUtil))
+    # If there are samples, the driver omits only the processes that were idle.
+    return [
+        {"pid": pid, "memory_bytes": size, "utilization_percent": fmean(percents.get(pid, [0])) if samples else None}
+        for pid, size in memory.items()
+    ]
+
 
 MEASUREMENTS: dict[str, Callable[[Any], object]] = {
     "has_mig": lambda handle: nvml.nvmlDeviceGetMigMode(handle)[0] == nvml.NVML_DEVICE_MIG_ENABLE,
@@ -36,7 +60,8 @@ MEASUREMENTS: dict[str, Callable[[Any], object]] = {
     # The first version of this call counts the driver's own reserve as used.
     "used_memory_bytes": lambda handle: nvml.nvmlDeviceGetMemoryInfo(handle, nvml.nvmlMemory_v2).used,
     "power_milliwatts": nvml.nvmlDeviceGetPowerUsage,
-    "processes": lambda handle: len(nvml.nvmlDeviceGetComputeRunningProcesses(handle)),
+    "energy_millijoules": nvml.nvmlDeviceGetTotalEnergyConsumption,
+    "processes": _processes,
 }
 
 
@@ -52,12 +77,18 @@ class Session:
         for index in range(nvml.nvmlDeviceGetCount()):
             with suppress(nvml.NVMLError):  # A lost GPU has no handle. The agent notices that it is missing.
                 self._add(nvml.nvmlDeviceGetHandleByIndex(index))
+        for (handle, facts), (peer, peer_facts) in itertools.combinations(self._gpus, 2):
+            with suppress(nvml.NVMLError):
+                facts["distances"][peer_facts["uuid"]] = peer_facts["distances"][facts["uuid"]] = _distance(
+                    handle, peer
+                )
 
     def _add(self, handle: Any) -> None:
         facts = {
             "uuid": nvml.nvmlDeviceGetUUID(handle),
             "minor": nvml.nvmlDeviceGetMinorNumber(handle),
             "model": nvml.nvmlDeviceGetName(handle),
+            "distances": {},
         }
         self._gpus.append((handle, facts))
         with suppress(nvml.NVMLError):
@@ -76,6 +107,13 @@ class Session:
             for _ in range(XIDS_MAX):
                 event = nvml.nvmlEventSetWait(self._events, 0)
                 yield nvml.nvmlDeviceGetUUID(event.device), event.eventData
+
+
+def _distance(handle: Any, peer: Any) -> int:
+    with suppress(nvml.NVMLError):  # Unlike the list of a GPU's links, this call also covers paths through a switch.
+        if nvml.nvmlDeviceGetP2PStatus(handle, peer, nvml.NVML_P2P_CAPS_INDEX_NVLINK) == nvml.NVML_P2P_STATUS_OK:
+            return NVLINK
+    return 1 + int(nvml.nvmlDeviceGetTopologyCommonAncestor(handle, peer))
 
 
 def _measure(handle: Any) -> dict[str, object]:

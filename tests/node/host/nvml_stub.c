@@ -1,15 +1,17 @@
 /* A substitute for libnvidia-ml.so.1 that the real binding loads. `nvml_stub.py` builds and controls it.
  *
  * Every call reads its values from the directory $NVML_STUB. The files of a GPU are named MINOR.PROPERTY. Each holds a
- * number, and a value without a file is not supported. The structures follow the declarations in pynvml.py.
+ * number, and a value without a file is not supported. The files "processes" and "graphics" have a line "PID BYTES
+ * PERCENT" for each process. The structures follow the declarations in pynvml.py.
  */
 #include <stdint.h>
 #include <stdio.h>
 #include <stdlib.h>
 #include <unistd.h>
 
-enum { SUCCESS, INVALID_ARGUMENT = 2, NOT_SUPPORTED, INSUFFICIENT_SIZE = 7, TIMEOUT = 10 };
+enum { SUCCESS, INVALID_ARGUMENT = 2, NOT_SUPPORTED, NOT_FOUND = 6, INSUFFICIENT_SIZE = 7, TIMEOUT = 10 };
 enum { DRIVER = -1, GPUS_MAX = 16, XID_EVENT = 8, RECOVERY_ACTION_FIELD = 230 };
+enum { P2P_NVLINK = 2, P2P_NOT_SUPPORTED = 5, ONE_SWITCH = 10, WHOLE_SYSTEM = 50 };
 
 typedef intptr_t handle; /* the minor number plus 1 */
 typedef unsigned long long wide;
@@ -32,6 +34,11 @@ struct process {
     unsigned pid;
     wide used_bytes;
     unsigned gpu_instance, compute_instance;
+};
+struct sample {
+    unsigned pid;
+    wide timestamp;
+    unsigned percent, memory, encoder, decoder;
 };
 struct event {
     handle gpu;
@@ -137,16 +144,55 @@ int nvmlDeviceGetFieldValues(handle gpu, int count, struct field *fields) {
     return status(gpu);
 }
 
+int nvmlDeviceGetTotalEnergyConsumption(handle gpu, wide *millijoules) { return get(gpu, "energy", millijoules); }
+
+/* GPUs with the same "nvlink" are linked. GPUs with the same "switch" share a PCI switch. */
+static int have_same(handle gpu, handle peer, const char *name) {
+    wide own, other;
+    return load(gpu, name, &own) && load(peer, name, &other) && own == other;
+}
+
+int nvmlDeviceGetP2PStatus(handle gpu, handle peer, unsigned capability, unsigned *result) {
+    *result = capability == P2P_NVLINK && have_same(gpu, peer, "nvlink") ? 0 : P2P_NOT_SUPPORTED;
+    return status(gpu);
+}
+
+int nvmlDeviceGetTopologyCommonAncestor(handle gpu, handle peer, unsigned *level) {
+    *level = have_same(gpu, peer, "switch") ? ONE_SWITCH : WHOLE_SYSTEM;
+    return status(gpu);
+}
+
+/* Fill either `processes`, or `samples` with the processes that are not idle. */
+static int list(handle gpu, const char *name, unsigned *count, struct process *processes, struct sample *samples,
+                int is_sampling) {
+    int code = status(gpu);
+    FILE *file = code ? NULL : fopen(path_of(gpu, name), "r");
+    if (!file) {
+        return code ? code : NOT_SUPPORTED;
+    }
+    unsigned capacity = *count, pid, percent;
+    wide bytes;
+    for (*count = 0; fscanf(file, "%u %llu %u", &pid, &bytes, &percent) == 3; *count += percent || !is_sampling) {
+        if (*count < capacity && !is_sampling) {
+            processes[*count] = (struct process){pid, bytes, ~0U, ~0U};
+        } else if (*count < capacity) {
+            samples[*count] = (struct sample){pid, 0, percent};
+        }
+    }
+    fclose(file);
+    return *count > capacity ? INSUFFICIENT_SIZE : is_sampling && !*count ? NOT_FOUND : SUCCESS;
+}
+
 int nvmlDeviceGetComputeRunningProcesses_v3(handle gpu, unsigned *count, struct process *processes) {
-    unsigned capacity = *count;
-    int code = get_unsigned(gpu, "processes", count);
-    if (code || *count > capacity) {
-        return code ? code : INSUFFICIENT_SIZE;
-    }
-    for (unsigned index = 0; index < *count; index++) {
-        processes[index] = (struct process){1000 + index, 1 << 20, ~0U, ~0U};
-    }
-    return SUCCESS;
+    return list(gpu, "processes", count, processes, NULL, 0);
+}
+
+int nvmlDeviceGetGraphicsRunningProcesses_v3(handle gpu, unsigned *count, struct process *processes) {
+    return list(gpu, "graphics", count, processes, NULL, 0);
+}
+
+int nvmlDeviceGetProcessUtilization(handle gpu, struct sample *samples, unsigned *count, wide since_us) {
+    return list(gpu, "processes", count, NULL, samples, 1);
 }
 
 int nvmlEventSetCreate(void **set) {

@@ -1,9 +1,10 @@
 """Build and control `nvml_stub.c`, the substitute for NVIDIA's management library."""
 
 import subprocess
+from collections.abc import Mapping
 from pathlib import Path
 
-IDLE = {"memory": 140 << 30, "used": 0, "utilization": 0, "power": 75_000, "processes": 0, "mig": 0, "recovery": 0}
+IDLE = {"memory": 140 << 30, "used": 0, "utilization": 0, "power": 75_000, "mig": 0, "recovery": 0}
 
 
 class StubDriver:
@@ -16,9 +17,16 @@ class StubDriver:
         subprocess.run(["cc", "-shared", "-fPIC", "-o", directory / "libnvidia-ml.so.1", source], check=True)
 
     def add(self, minor: int, **values: int | None) -> None:
+        self.set_processes(minor, {})
+        self.set_processes(minor, {}, kind="graphics")
         self.set(minor, **(IDLE | {"bus": minor} | values))
 
-    def set(self, minor: int | None, **values: int | None) -> None:
+    def set_processes(self, minor: int, processes: Mapping[int, tuple[int, int]], kind: str = "processes") -> None:
+        """List a GPU's processes, given the bytes and the utilization in percent of each pid."""
+        lines = (f"{pid} {size} {percent}\n" for pid, (size, percent) in processes.items())
+        self.set(minor, **{kind: "".join(lines)})
+
+    def set(self, minor: int | None, **values: int | str | None) -> None:
         """Change the values of a GPU, or with None those of the driver. A value of None is removed."""
         for name, value in values.items():
             path = self.directory / (name if minor is None else f"{minor}.{name}")

@@ -17,7 +17,7 @@ from node.host.devices.cdi import Device
 from node.host.devices.device_check import check_devices
 from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, describe_instances, usable
 from node.host.devices.device_pool import DevicePool
-from node.host.devices.nvidia_driver import NvidiaDriver
+from node.host.devices.nvidia_driver import GpuProcess, NvidiaDriver
 from scheduler.model.resources import Resources
 from tests.node.host.nvml_stub import StubDriver
 from tests.waiting import until
@@ -75,12 +75,32 @@ async def test_driver_alone_provides_gpus_but_not_for_images(stub: StubDriver, d
 
 
 async def test_unsupported_values_are_unknown(stub: StubDriver, driver: NvidiaDriver) -> None:
-    stub.set(0, utilization=93, used=5 << 30, processes=2)
+    stub.set(0, utilization=93, used=5 << 30)
     stub.set(1, utilization=None, used=None, power=None, processes=None, recovery=None, mig=None)
     assert await reasons(driver) == [("", False)] * 2
     gpus = driver.view.gpus.values()
     measured = [(gpu.utilization_percent, gpu.used_memory_bytes, gpu.power_milliwatts, gpu.processes) for gpu in gpus]
-    assert measured == [(93, 5 << 30, 75_000, 2), (None,) * 4]
+    assert measured == [(93, 5 << 30, 75_000, ()), (None,) * 4]
+
+
+async def test_processes_have_no_utilization_without_samples(stub: StubDriver, driver: NvidiaDriver) -> None:
+    stub.set(0, energy=1234)
+    stub.set_processes(0, {7: (100, 0), 8: (200, 40)})
+    stub.set_processes(0, {8: (200, 0), 9: (2**64 - 1, 0)}, kind="graphics")
+    stub.set_processes(1, {7: (300, 0)})
+    await read(driver)
+    first, second = driver.view.gpus.values()
+    assert first.processes == (GpuProcess(7, 100, 0), GpuProcess(8, 200, 40), GpuProcess(9, None, 0))
+    assert second.processes == (GpuProcess(7, 300, None),)
+    assert (first.energy_millijoules, second.energy_millijoules) == (1234, None)
+
+
+async def test_nvlink_is_closer_than_any_pci_path(stub: StubDriver, driver: NvidiaDriver) -> None:
+    stub.set(1, nvlink=1, switch=1)
+    stub.add(2, nvlink=1)
+    stub.add(3, switch=1)
+    await read(driver)
+    assert driver.view.without_usage().gpus[1].distances == {"GPU-0": 51, "GPU-2": 0, "GPU-3": 11}
 
 
 @pytest.mark.parametrize(
