@@ -7,8 +7,7 @@ Each message identifies the input, its value and the values that are accepted. I
 class SimulationError(Exception):
     """Base class for errors in the caller's input.
 
-    Nothing was simulated or written when this error is raised. The message is a single line that can be shown to a
-    user.
+    The message is a single line that can be shown to a user.
     """
 
 

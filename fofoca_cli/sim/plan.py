@@ -160,7 +160,7 @@ def plan(
     findings.append(_check_offers(request))
     print_findings(*findings, rows="jobs")
     result = _plan_with_progress(inputs, request, rate)
-    result = result._replace(caveats=[*inputs.caveats, *result.caveats])
+    result = result._replace(caveats=[*(gap.reason for gap in inputs.gaps), *result.caveats])
     _write_results(result, name, findings, report, as_json)
     _require_feasible(result)
     if as_json:

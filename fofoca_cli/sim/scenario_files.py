@@ -21,7 +21,7 @@ lazy from fofoca_cli.sim.loader import load_description
 lazy from scheduler.home.history import EndedTask
 lazy from sim.planning.live_snapshot import Live
 lazy from sim.planning.scenario import Scenario
-lazy from sim.planning.verdict import describe_gaps
+lazy from sim.planning.verdict import Doubt, gap_doubts
 lazy from sim.purchase.live import unserved_jobs, with_excess_waiting
 lazy from sim.purchase.offers import Offer
 lazy from sim.replay.jobs import AGENTS
@@ -42,7 +42,7 @@ class Inputs(NamedTuple):
     """The snapshot and the finished tasks, if the history is that of the live cluster."""
     proposed: "Scenario | None"
     """The cluster after the changes, if there are any."""
-    caveats: Sequence[str] = ()
+    gaps: "Sequence[Doubt]" = ()
 
 
 def read_scenario(
@@ -139,8 +139,8 @@ def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence
         if proposed is not None:
             proposed.note_omissions(source.bad)
     name = description.slurm.cluster_name or source.workload.name
-    caveats = describe_gaps(study.gaps(scenario, proposed or scenario))
-    return Inputs(scenario, name, [findings, source.bad], live_history, proposed, caveats)
+    gaps = gap_doubts(study.gaps(scenario, proposed or scenario))
+    return Inputs(scenario, name, [findings, source.bad], live_history, proposed, gaps)
 
 
 def note_queue_assumptions(scenario: Scenario) -> None:

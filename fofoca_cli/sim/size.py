@@ -3,7 +3,6 @@
 import sys
 from collections.abc import Mapping, Sequence
 from functools import cache
-from itertools import chain
 from typing import Any
 
 import click
@@ -37,7 +36,7 @@ lazy from sim.planning.sizing import size as search
 lazy from sim.planning.sweep import parallel_map
 lazy from sim.planning.targets import Target, parse_target
 lazy from sim.planning.trials import BATCH_FIGURES, NODE_FIGURES, BatchInputs, NodeInputs
-lazy from sim.planning.verdict import Verdict, describe_failed_validation, describe_gaps, describe_overload, verdict_of
+lazy from sim.planning.verdict import Verdict, describe_overload, gap_doubts, validation_doubts, verdict_of
 lazy from sim.purchase.useful_offers import ample_count
 lazy from sim.replay.agents_queue import AgentsQueue
 lazy from sim.replay.engines import PLANNER
@@ -155,11 +154,11 @@ def size(
     if trace is not None:
         nodes = _cluster_of(types, sizing.best.counts)
         lost, verdict = _judge_changes(study, source, scenario, nodes, on_nodes=bool(type_texts))
-        verdict = verdict._replace(doubts=[*describe_failed_validation(validation), *verdict.doubts])
+        verdict = verdict._replace(doubts=[*validation_doubts(validation), *verdict.doubts])
         extra = {"validation": validation.document(), **({"lost_work": lost._asdict()} if changes else {})}
         is_lossy = lost.is_material
     if as_json:
-        extra |= {"caveats": list(chain(*verdict)), **findings_document(findings, type_findings)}
+        extra |= {"caveats": verdict.sentences, **findings_document(findings, type_findings)}
         output.print_json({**_document(sizing, types, resamples), **extra})
     elif is_lossy:
         print(verdict.text)
@@ -275,7 +274,7 @@ def _judge_changes(
 ) -> tuple[LostWork, Verdict]:
     """Return the work that the changes lose, and the verdict of a comparison with the same nodes without them."""
     past = future._replace(cluster=nodes, settings=study.recorded.settings, config=study.recorded.config)
-    gaps = describe_gaps(study.gaps(past, future))
+    gaps = gap_doubts(study.gaps(past, future))
     past, future = (side._replace(settings=without_nodes(side.settings, source.bad)) for side in (past, future))
     future = future.with_size(study.proposed._replace(nodes=nodes).batch_nodes() if on_nodes else nodes.processors)
     verdict = Verdict(gaps, describe_overload(future))

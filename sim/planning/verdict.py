@@ -1,52 +1,140 @@
-"""Write the headline of every command that judges a change, so that the commands cannot contradict each other."""
+"""The verdict of every command that gives advice. It determines the headline, the JSON and the exit code."""
 
 from collections import Counter
-from collections.abc import Callable, Sequence
-from itertools import chain
+from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from operator import attrgetter
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from scheduler.model.formatting import pluralize
+from sim.errors import SimulationError
 from sim.planning.compare import HARMS, Change, ClusterComparison
 from sim.planning.loads import RESOURCE_LABELS, Demand
 from sim.planning.scenario import Scenario
-from sim.replay.engines import FOFOCA_QUEUE
+from sim.replay.contention import changes_ratios
+from sim.replay.engines import FOFOCA_QUEUE, PLANNER
 from sim.replay.workload import PartialUsage
+from sim.results.groups import ALL_JOBS, Group, groups_of
+from sim.results.lost_work import EXPORT_USAGE, HARM_MAX, OVER_LIMIT, LostWork, work_share
 from sim.results.measures import format_wait, mean
-from sim.results.validation import NOT_RUN_GOOD_MAX, UNRELIABLE, Validation
+from sim.results.validation import NOT_RUN_GOOD_MAX, ROUGH_FACTOR, UNRELIABLE, Validation
 
+ANSWERED = "answered"
+REJECTED = "rejected"
+CANNOT_TELL = "cannot_tell"
 GAPS_NAMED = 3
+GAIN_MIN = 0.05
+"""The fraction by which a time to finish must change, to count for or against an overcommit ratio."""
+
+REMEDIES = {
+    "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings. Nodes that were "
+    "down for long look like a limit too.",
+    "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
+    "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
+    "slurm.conf includes memory.",
+    "holds": "Leave out periods with downtime, reservations or other nodes than today, with --since and --until. If "
+    "you have not, export the Eligible column, which shows holds and dependencies, and add the limits with --assoc and "
+    "--qos.",
+    "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
+    "waiting for resources, remove their rows.",
+    "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",
+    "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --remove.",
+    "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
+    "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
+    "history": "Export a longer history, or lower --confidence.",
+    "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
+    "nodes": "Describe the nodes with --node-type or --cluster, and use --policy fofoca.",
+    "simulated_changes": "Leave out the changes that cannot be simulated.",
+    "usage": EXPORT_USAGE,
+    "milder_change": "Try a milder change, or add the partition or node type that these jobs need.",
+    "lower_ratio": "Use a lower ratio. `fofoca sim overcommit` finds one for each partition.",
+}
+"""What to do about each obstacle to a recommendation. The JSON output lists the keys as `missing`."""
+
+
+class Doubt(NamedTuple):
+    """A fact that prevents a recommendation, and the keys of the `REMEDIES` that could resolve it."""
+
+    reason: str
+    missing: Sequence[str]
+    finding: str = ""
+    """A headline for a plan, if the evidence points to one cause."""
+    prevents_answer: bool = True
 
 
 class Verdict(NamedTuple):
-    """The sentences of a headline. Each field can reverse the conclusion of the later ones, so it comes first."""
+    """The conclusion of a command. Each field can reverse the later ones, so its sentences come first."""
 
-    doubts: Sequence[str] = ()
-    """The failed validation, and the changes that were not simulated."""
+    doubts: Sequence[Doubt] = ()
+    """The reasons why the replay cannot answer the question, such as a failed validation or ignored demand."""
     overload: Sequence[str] = ()
     loss: Sequence[str] = ()
+    objections: Sequence[Doubt] = ()
+    """The results that rule out the change, such as a failed pessimistic replay."""
     groups: Sequence[str] = ()
     finish: Sequence[str] = ()
     """The time to finish, if run times change. A shorter wait is then not necessarily a gain."""
     answer: Sequence[str] = ()
-    """The mean wait. A command that recommends something replaces it with its recommendation."""
+    """The mean wait, or the command's recommendation. A doubt or an objection suppresses it."""
     caveats: Sequence[str] = ()
+    outcome: str = ""
+    """The command's own name for a verdict without doubts."""
 
     @property
-    def text(self) -> str:
-        return " ".join(chain(*self))
+    def is_blocked(self) -> bool:
+        return bool(self.doubts or self.objections)
+
+    @property
+    def name(self) -> str:
+        return CANNOT_TELL if self.doubts else self.outcome or (REJECTED if self.objections else ANSWERED)
+
+    @property
+    def remedies(self) -> list[str]:
+        return list(dict.fromkeys(REMEDIES[key] for doubt in self.doubts or self.objections for key in doubt.missing))
 
     @property
     def warnings(self) -> list[str]:
         """The sentences that come before any result."""
-        return [*self.doubts, *self.overload, *self.loss]
+        doubts, objections = ([doubt.reason for doubt in field] for field in (self.doubts, self.objections))
+        return [*doubts, *self.overload, *self.loss, *objections]
+
+    @property
+    def sentences(self) -> list[str]:
+        forecast = [] if self.doubts else [*self.groups, *self.finish]
+        return [*self.warnings, *forecast, *(() if self.is_blocked else self.answer), *self.caveats, *self.remedies]
+
+    @property
+    def text(self) -> str:
+        return " ".join(self.sentences)
+
+    def document(self) -> dict[str, Any]:
+        doubts, objections = (
+            [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in field]
+            for field in (self.doubts, self.objections)
+        )
+        return {"verdict": self.name, "headline": self.text, "doubts": doubts, "objections": objections}
+
+    def require_answer(self) -> None:
+        """Raise SimulationError if nothing can be recommended. A command calls this last, and then exits with 2."""
+        if self.is_blocked:
+            first, *_ = self.doubts or self.objections
+            raise SimulationError(" ".join([first.reason, *self.remedies]))
+
+    def forbidding(self, lost: LostWork) -> Verdict:
+        """Return the verdict for a command that recommends nodes. Its waits omit lost jobs, so a loss rules it out."""
+        if not lost.is_material:
+            return self._replace(loss=lost.sentences())
+        reason = " ".join(sentence for sentence in lost.sentences() if sentence != EXPORT_USAGE)
+        if lost.is_assumed:
+            return self._replace(doubts=[*self.doubts, Doubt(reason, ["usage"])], loss=())
+        return self._replace(objections=[Doubt(reason, ["milder_change"]), *self.objections], loss=())
 
 
 def verdict_of(comparison: ClusterComparison) -> Verdict:
     gaps = comparison.not_simulated
+    doubts = ignored_demand(comparison.past, comparison.before.not_run) or validation_doubts(comparison.validation)
     if gaps and comparison.before == comparison.after:
-        return Verdict([*_unreliability(comparison), *describe_gaps(gaps, "The effect is unknown")])
+        return Verdict([*doubts, *gap_doubts(gaps, "The effect is unknown")])
     lost = comparison.lost
     loss = [*lost.sentences()] if lost.is_material or comparison.after.added_lost else []
     caveats = [
@@ -61,10 +149,10 @@ def verdict_of(comparison: ClusterComparison) -> Verdict:
     if not lost.is_material:
         caveats += describe_pessimistic(comparison)
     assumptions = dict.fromkeys(side.overcommit_assumption for side in (comparison.past, comparison.future))
-    doubts = [*_unreliability(comparison), *describe_gaps(gaps)]
     finish = f"The {_describe('mean time from submission to finish', comparison.figures['mean_finish_s'])}."
     return Verdict(
-        doubts=doubts,
+        doubts=[*doubts, *gap_doubts(gaps)],
+        objections=ratio_objections(comparison),
         overload=describe_overload(comparison.future),
         loss=loss,
         groups=_most_affected(comparison),
@@ -78,27 +166,74 @@ def count_jobs(jobs: int) -> str:
     return f"{jobs:,} {pluralize('job', jobs)}"
 
 
-def describe_gaps(gaps: Sequence[str], consequence: str = "The result is incomplete") -> list[str]:
+def gap_doubts(gaps: Sequence[str], consequence: str = "The result is incomplete") -> list[Doubt]:
     names = "; ".join(gaps[:GAPS_NAMED])
     if len(gaps) > GAPS_NAMED:
         names += f"; and {len(gaps) - GAPS_NAMED} more, which `fofoca sim compare --json` lists"
-    return [f"{consequence}, because these changes were not simulated: {names}."] if gaps else []
+    reason = f"{consequence}, because these changes were not simulated: {names}."
+    return [Doubt(reason, ["simulated_changes"])] if gaps else []
 
 
-def _unreliability(comparison: ClusterComparison) -> list[str]:
-    not_run = comparison.before.not_run
-    jobs = len(comparison.workload)
-    if len(not_run) <= NOT_RUN_GOOD_MAX * jobs:
-        return describe_failed_validation(comparison.validation)
-    ((reason, _),) = Counter(not_run.values()).most_common(1)
-    cause = f"{len(not_run):,} of the {count_jobs(jobs)} do not run even before the change"
-    return [f"The result is unreliable, because {cause} ({reason.removesuffix('.')})."]
+def _scope(group: Group) -> str:
+    return "" if group == ALL_JOBS else f" for {group.label}"
 
 
-def describe_failed_validation(validation: Validation) -> list[str]:
-    recorded = format_wait(validation.recorded_mean_wait_s)
-    sentence = f"The result is unreliable, because the replay does not reproduce the recorded mean wait of {recorded}."
-    return [sentence] if validation.verdict == UNRELIABLE else []
+def ignored_demand(scenario: Scenario, not_run: Mapping[int, str] = {}) -> list[Doubt]:
+    """Return a doubt if the replay omits the GPUs, or much of a group. `not_run` has the reason for each such job."""
+    work = scenario.source.workload
+    if (scenario.cluster is None or scenario.engine is PLANNER) and any(details.gpus for details in work.details):
+        return [Doubt("The result is unreliable, because the replay ignores the jobs' GPUs.", ["nodes"])]
+    groups: dict[Group, Sequence[int]] = {ALL_JOBS: range(len(work)), **groups_of(work)} if not_run else {}
+    for group, jobs in groups.items():
+        omitted = [job for job in jobs if job in not_run]
+        share = work_share(work, omitted, jobs)
+        if max(share, len(omitted) / len(jobs)) > NOT_RUN_GOOD_MAX:
+            ((why, _),) = Counter(not_run[job] for job in omitted).most_common(1)
+            reason = (
+                f"The result is unreliable{_scope(group)}, because {len(omitted):,} of the {count_jobs(len(jobs))} do "
+                f"not run even before the change ({why.removesuffix('.')}). They have {share:.0%} of the work."
+            )
+            return [Doubt(reason, ["cluster"])]
+    return []
+
+
+def validation_doubts(validation: Validation) -> list[Doubt]:
+    """Return a doubt if the replay does not reproduce the recorded waits of all jobs, or those of one group."""
+    for group, part in [*validation.groups, (ALL_JOBS, validation)]:
+        if part.own_verdict == UNRELIABLE:
+            cause = f"does not reproduce the recorded mean wait of {format_wait(part.recorded_mean_wait_s)}"
+            if part.error <= ROUGH_FACTOR:
+                cause = f"cannot run {count_jobs(part.jobs_not_run)} that ran in fact"
+            reason = f"The result is unreliable{_scope(group)}, because the replay {cause}."
+            return [Doubt(reason, ["cluster", "holds"] if part.ratio < 1 else ["cluster"])]
+    return []
+
+
+def harm_of(trial: ClusterComparison) -> str:
+    """Return the harm that rules out an overcommit ratio however fast it is, or ""."""
+    before = trial.before.costs
+    after = trial.after.costs
+    if trial.lost.is_material:
+        return "jobs exceed their time limits" if trial.lost.reason == OVER_LIMIT else "more jobs fail"
+    core_s = sum(map(trial.workload.core_s, trial.before.waits_s))
+    return "evictions lose work" if after.lost_core_s - before.lost_core_s > HARM_MAX * core_s else ""
+
+
+def pessimistic_harm_of(trial: ClusterComparison) -> str:
+    """Return the harm of a new ratio in the pessimistic replay, or ""."""
+    worst = trial.pessimistic
+    if worst is None:
+        return ""
+    finish = worst.figures["mean_finish_s"]
+    harm = harm_of(worst) or ("jobs finish later" if finish.after > (1 + GAIN_MIN) * finish.before else "")
+    return harm and f"{harm} in the pessimistic replay"
+
+
+def ratio_objections(trial: ClusterComparison) -> list[Doubt]:
+    if not (changes_ratios(trial.past.config, trial.future.config) and trial.future.overcommits):
+        return []
+    harm = harm_of(trial) or pessimistic_harm_of(trial)
+    return [Doubt(f"The overcommit ratio is not safe, because {harm}.", ["lower_ratio"])] if harm else []
 
 
 def describe_overload(scenario: Scenario) -> list[str]:

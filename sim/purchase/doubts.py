@@ -3,9 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import pairwise
-from typing import NamedTuple
 
 from sim.planning.scenario import Scenario, partition_members
+from sim.planning.verdict import Doubt
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
@@ -28,36 +28,6 @@ RELEVANT_SHARE = 0.1
 """Waits below this share of the target are unlikely to decide a purchase, whatever their cause."""
 FEW_UNSERVED = 0.01
 """Below this share, stuck jobs cause a doubt only if they decide a metric."""
-
-MISSING_INPUTS = {
-    "limits": "Add the limits of users and accounts with --assoc and --qos, or with --settings. Nodes that were "
-    "down for long look like a limit too.",
-    "gpu_requests": "Add gres/gpu to AccountingStorageTRES in slurm.conf, and export AllocTRES and ReqTRES.",
-    "memory_requests": "If the cluster allocates memory, export AllocTRES, and check that SelectTypeParameters in "
-    "slurm.conf includes memory.",
-    "holds": "Leave out periods with downtime, reservations or other nodes than today, with --since and --until. If "
-    "you have not, export the Eligible column, which shows holds and dependencies, and add the limits with --assoc and "
-    "--qos.",
-    "job_requests": "Export the history with sacct, with the columns Eligible, End and ReqTRES. If those jobs were not "
-    "waiting for resources, remove their rows.",
-    "real_demand": "If those jobs were mistakes, remove their rows. If they are pending, export again later.",
-    "former_nodes": "Describe all nodes that ran during the history, and name those that are gone with --remove.",
-    "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
-    "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
-    "history": "Export a longer history, or lower --confidence.",
-    "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
-}
-"""How to supply each input whose lack can prevent an answer."""
-
-
-class Doubt(NamedTuple):
-    """Evidence against the simulation, and the keys of the `MISSING_INPUTS` that could resolve it."""
-
-    reason: str
-    missing: Sequence[str]
-    finding: str = ""
-    """A headline for the plan, if the evidence points to one cause."""
-    prevents_answer: bool = True
 
 
 def confidence_doubts(confidence: float, periods: int) -> Iterator[Doubt]:

@@ -5,11 +5,12 @@ from typing import NamedTuple
 
 from sim.errors import BadValue
 from sim.planning.scenario import Scenario
+from sim.planning.verdict import Doubt
 from sim.purchase.backtest import Backtest, backtest
 from sim.purchase.baseline import Baseline
 from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, first_half_of
 from sim.purchase.causes import Attribution, Causes
-from sim.purchase.doubts import Doubt, contradicts_inputs, input_doubts
+from sim.purchase.doubts import contradicts_inputs, input_doubts
 from sim.purchase.draws import Draw, Measured
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules, infer_rules

@@ -5,10 +5,10 @@ from dataclasses import field
 from typing import Any, NamedTuple
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
+from sim.planning.verdict import Doubt
 from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED, Shortage
-from sim.purchase.doubts import Doubt
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.history import WeeklyDemand
 from sim.purchase.margin import MarginTable

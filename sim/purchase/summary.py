@@ -3,10 +3,11 @@
 from datetime import UTC, datetime
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, RESOURCE_LABELS
+from sim.planning.verdict import REMEDIES
 from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
-from sim.purchase.doubts import MISSING_INPUTS, UNEXPLAINED_MAX
+from sim.purchase.doubts import UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
 from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
 from sim.purchase.margin import MEASURED_CONFIDENCE
@@ -128,9 +129,9 @@ def _shortage(plan: PurchasePlan) -> list[str]:
 
 def _recommendation(plan: PurchasePlan) -> list[str]:
     if plan.verdict == CANNOT_TELL:
-        remedies = dict.fromkeys(MISSING_INPUTS[name] for doubt in plan.doubts for name in doubt.missing)
+        remedies = dict.fromkeys(REMEDIES[name] for doubt in plan.doubts for name in doubt.missing)
         override = ["To plan nevertheless, choose an assumption about the waits with --model."]
-        if MISSING_INPUTS["offers"] in remedies:
+        if REMEDIES["offers"] in remedies:
             override = []  # No model of waiting helps jobs that cannot run.
         reasons = [doubt.reason for doubt in plan.doubts]
         headline = _finding(plan) or "Cannot tell whether a purchase would help."

@@ -1,10 +1,13 @@
 """Compare replayed waits with the waits that a trace records, and state how far the replay can be trusted."""
 
-from collections.abc import Mapping, Sequence
+from collections import defaultdict
+from collections.abc import Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 from sim.replay.jobs import Schedule
 from sim.replay.workload import Workload
+from sim.results.groups import ALL_JOBS, Group, groups_of
+from sim.results.lost_work import work_share
 from sim.results.measures import format_wait, mean, percentile
 
 GOOD = "good"
@@ -17,9 +20,9 @@ NEGLIGIBLE_S = 60.0
 """Shorter mean waits count as equal, because they consist mostly of the delays of a real scheduler's cycle."""
 NOT_RUN_GOOD_MAX = 0.05
 NOT_RUN_ROUGH_MAX = 0.2
-"""The largest share of the recorded jobs that may fail to run in a replay with this verdict."""
+"""The largest share of the recorded jobs, or of their work, that may fail to run in a replay with this verdict."""
 EXCEEDS_CLUSTER = "request exceeds the cluster's processors"
-PARTITIONS_SHOWN = 8
+GROUPS_SHOWN = 8
 MEANINGS = {
     GOOD: "The replay reproduces the recorded waits.",
     ROUGH: "Use the results to compare alternatives, but not as a forecast of waits.",
@@ -40,6 +43,10 @@ class Validation(NamedTuple):
     """The same comparison for each partition, starting with the partition that has the most jobs."""
     jobs_not_run: int = 0
     """The further jobs that have a recorded start, but do not run in the replay."""
+    work_not_run: float = 0.0
+    """The largest share of any resource that those jobs request."""
+    groups: tuple[tuple[Group, Validation], ...] = ()
+    """The same comparison for each partition and GPU model that has enough jobs."""
 
     @property
     def ratio(self) -> float:
@@ -52,13 +59,25 @@ class Validation(NamedTuple):
         return max(self.ratio, 1 / self.ratio)
 
     @property
-    def verdict(self) -> str:
+    def own_verdict(self) -> str:
+        """The verdict on all jobs together, whatever that on their groups."""
         recorded = self.jobs + self.jobs_not_run
         if not recorded:
             return UNKNOWN
-        if self.error <= GOOD_FACTOR and self.jobs_not_run <= NOT_RUN_GOOD_MAX * recorded:
+        not_run = max(self.jobs_not_run / recorded, self.work_not_run)
+        if self.error <= GOOD_FACTOR and not_run <= NOT_RUN_GOOD_MAX:
             return GOOD
-        return ROUGH if self.error <= ROUGH_FACTOR and self.jobs_not_run <= NOT_RUN_ROUGH_MAX * recorded else UNRELIABLE
+        return ROUGH if self.error <= ROUGH_FACTOR and not_run <= NOT_RUN_ROUGH_MAX else UNRELIABLE
+
+    @property
+    def worst(self) -> tuple[Group, Validation]:
+        """The group with the worst verdict, which is ALL_JOBS unless another one is worse."""
+        ranks = [UNKNOWN, GOOD, ROUGH, UNRELIABLE]
+        return max([(ALL_JOBS, self), *self.groups], key=lambda pair: ranks.index(pair[1].own_verdict))
+
+    @property
+    def verdict(self) -> str:
+        return self.worst[1].own_verdict
 
     def document(self) -> dict[str, Any]:
         """Return the comparison as a JSON-compatible dictionary. Waits are null if none were recorded."""
@@ -71,10 +90,14 @@ class Validation(NamedTuple):
             **waits,
             "verdict": self.verdict,
             "partitions": partitions,
+            "groups": {group.key: validation.document() for group, validation in self.groups},
         }
 
     def describe(self) -> str:
-        """Describe the overall result and its consequence in complete sentences."""
+        """Describe the result of the worst group and its consequence in complete sentences."""
+        group, worst = self.worst
+        if group != ALL_JOBS:
+            return f"The worst result is that for {group.label}. {worst.describe()}"
         omitted = ""
         if self.jobs_not_run:
             total = self.jobs + self.jobs_not_run
@@ -91,44 +114,41 @@ class Validation(NamedTuple):
         return f"{omitted}{waits} {MEANINGS[self.verdict]}"
 
     def lines(self) -> list[str]:
-        """Return the verdict and one line per partition, or nothing if the trace records no waits."""
-        partitions = []
-        if len(self.partitions) > 1:
-            for name, validation in self.partitions[:PARTITIONS_SHOWN]:
-                recorded = format_wait(validation.recorded_mean_wait_s)
-                replayed = format_wait(validation.replayed_mean_wait_s)
-                partitions.append(
-                    f"validation: partition {name}: {validation.verdict} (recorded {recorded}, replayed {replayed})"
-                )
-        if self.verdict == UNKNOWN:
-            return []
-        return [f"validation: {self.verdict}. {self.describe()}", *partitions]
+        """Return the verdict and one line per group, or nothing if the trace records no waits."""
+        groups = [
+            f"validation: {group.label}: {part.verdict} (recorded {format_wait(part.recorded_mean_wait_s)}, "
+            f"replayed {format_wait(part.replayed_mean_wait_s)})"
+            for group, part in self.groups[:GROUPS_SHOWN]
+        ]
+        return [] if self.verdict == UNKNOWN else [f"validation: {self.verdict}. {self.describe()}", *groups]
 
 
 def validate(schedule: Schedule, left_out: Mapping[str, int] | None = None) -> Validation:
     """Compare the waits of the jobs that have a recorded start. `left_out` counts the jobs that the reader skipped."""
-    validation = compare_waits(schedule.workload, schedule.starts_s)
+    validation = compare_waits(schedule.workload, schedule.starts_s, is_complete=schedule.complete)
     if not (schedule.complete and schedule.workload.recorded_waits_s):
-        return validation._replace(jobs_not_run=0)
+        return validation
     return validation._replace(jobs_not_run=validation.jobs_not_run + (left_out or {}).get(EXCEEDS_CLUSTER, 0))
 
 
-def compare_waits(work: Workload, starts_s: Sequence[float | None]) -> Validation:
-    """Compare the recorded waits with the waits that result from `starts_s`."""
-    groups: dict[str, list[tuple[float, float]]] = {}
-    not_run = 0
-    for job, (recorded_s, start_s) in enumerate(zip(work.recorded_waits_s, starts_s, strict=False)):
-        if recorded_s is not None and start_s is not None:
-            partition = work.details[job].partition if work.details else ""
-            groups.setdefault(partition, []).append((recorded_s, start_s - work.submit_s[job]))
-        elif recorded_s is not None:
-            not_run += 1
-    names = sorted(filter(None, groups), key=lambda name: -len(groups[name]))
-    overall = _summarise([pair for pairs in groups.values() for pair in pairs])
-    return overall._replace(partitions=tuple((name, _summarise(groups[name])) for name in names), jobs_not_run=not_run)
+def compare_waits(work: Workload, starts_s: Sequence[float | None], *, is_complete: bool = True) -> Validation:
+    """Compare the recorded waits with the waits that result from `starts_s`, which may cover only the first jobs."""
+    pairs = enumerate(zip(work.recorded_waits_s, starts_s, strict=False))
+    known = {job: (wait_s, at_s) for job, (wait_s, at_s) in pairs if wait_s is not None}
 
+    def summarise(members: Iterable[int]) -> Validation:
+        jobs = {job: known[job] for job in members if job in known}
+        recorded = sorted(wait_s for wait_s, at_s in jobs.values() if at_s is not None)
+        replayed = sorted(at_s - work.submit_s[job] for job, (_, at_s) in jobs.items() if at_s is not None)
+        not_run = [job for job, (_, at_s) in jobs.items() if at_s is None and is_complete]
+        waits_s = mean(recorded), mean(replayed), percentile(recorded, 95), percentile(replayed, 95)
+        return Validation(len(recorded), *waits_s, (), len(not_run), work_share(work, not_run, jobs))
 
-def _summarise(pairs: list[tuple[float, float]]) -> Validation:
-    recorded = sorted(recorded_s for recorded_s, _ in pairs)
-    replayed = sorted(replayed_s for _, replayed_s in pairs)
-    return Validation(len(pairs), mean(recorded), mean(replayed), percentile(recorded, 95), percentile(replayed, 95))
+    partitions = defaultdict(list)
+    for job in known if work.details else ():
+        partitions[work.details[job].partition].append(job)
+    names = sorted(filter(None, partitions), key=lambda name: -len(partitions[name]))
+    return summarise(known)._replace(
+        partitions=tuple((name, summarise(partitions[name])) for name in names),
+        groups=tuple((group, summarise(jobs)) for group, jobs in groups_of(work).items()),
+    )

@@ -286,7 +286,8 @@ def test_later_finish_precedes_the_shorter_wait(fofoca: Fofoca, command: str, ch
     Path("halving.py").write_text("def rule(job):\n    job.cpus = 2\n")
     rewrite_dump("|3600|70|", "|3600|700|")
     text = " ".join(output(fofoca, f"{command} {change}").split())
-    assert text.index("to finish rises") < text.index("Buy " if command == PLAN else "The mean wait")
+    answer = text.find("Buy " if command == PLAN else "The mean wait")
+    assert text.index("to finish rises") < answer or (answer < 0 and "ratio is not safe" in text)
 
 
 def test_site_compares_the_waits_of_the_same_jobs(fofoca: Fofoca) -> None:
