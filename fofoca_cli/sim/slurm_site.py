@@ -1,12 +1,13 @@
 """Convert a Slurm site to the nodes and settings of a simulation, with the code of `fofoca slurm import`."""
 
 import re
+from collections import Counter
 from collections.abc import Sequence
 
 from fofoca_cli.slurm.associations import AccountTree
 from fofoca_cli.slurm.site_import.account_dump import Settings
 from fofoca_cli.slurm.site_import.conf_keys import IMPORTED
-from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
+from fofoca_cli.slurm.site_import.slurm_conf import SlurmNodes, SlurmSite
 from fofoca_cli.slurm_files import read_site
 from fofoca_cli.slurm_import import site_settings
 from sim.planning.cluster import Cluster, NodeType
@@ -72,21 +73,25 @@ def unsimulated_directives(site: SlurmSite) -> tuple[str, ...]:
 
 
 def cluster_of(slurm_site: SlurmSite) -> Cluster:
-    node_types = tuple(
-        NodeType(
-            name=group.names[0],
-            cpu=group.processors,
-            memory=f"{group.memory_mib}M",
-            count=len(group.names),
-            gpus=group.gpus,
-            model=group.gpu_model,
-            labels=dict.fromkeys(group.features, ""),
-            names=group.names,
-        )
-        for group in slurm_site.nodes
+    return Cluster(tuple(map(_node_type, slurm_site.nodes)))
+
+
+def _node_type(group: SlurmNodes) -> NodeType:
+    types = Counter(name.lower() for name, count in group.gpu_types for _ in range(count))
+    labels = dict.fromkeys(group.features, "")
+    kind = NodeType(
+        group.names[0], group.processors, f"{group.memory_mib}M", len(group.names), labels=labels, names=group.names
     )
-    return Cluster(node_types)
+    return kind.with_gpus(types, group.gpus - types.total())
 
 
 def rules_of(slurm_site: SlurmSite) -> SlurmRules:
-    return SlurmRules(slurm_site.name, slurm_site.counts_memory, tuple(sorted(slurm_site.whole_node_partitions)))
+    shards = []
+    for partition in ("", *(partition["partitionname"] for partition in slurm_site.partitions)):
+        members = slurm_site.members.get(partition)
+        groups = [group for group in slurm_site.nodes if members is None or set(members).intersection(group.names)]
+        ratios = {group.shards / group.gpus for group in groups if group.gpus}
+        if len(ratios) == 1 and any(ratios):  # Otherwise, the size of a shard depends on the node.
+            shards.append((partition, ratios.pop()))
+    whole_nodes = tuple(sorted(slurm_site.whole_node_partitions))
+    return SlurmRules(slurm_site.name, slurm_site.counts_memory, whole_nodes, tuple(shards))

@@ -8,7 +8,9 @@ A cluster file is TOML:
     cpu = 64                # Cores, or millicores such as "250m".
     memory = "256G"         # Units are powers of 1024.
     gpus = 4
-    model = "A100"
+    model = "A100"          # Or several, as in models = {A100 = 3, T4 = 1}.
+    gpu_memory = "80G"      # Of each GPU, or a table by model.
+    slices = {"1g.10gb" = 7}
     price = 3.2             # Per node. A purchase price or an hourly price, in any currency.
     labels = {rack = "r1"}
     names = ["n1", "n2"]    # Explicit names for the first nodes.
@@ -36,6 +38,7 @@ from sim.errors import BadTrace, BadValue
 from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX, Live, parse_live
 from sim.replay.job_shapes import GPU
 from sim.replay.nodes import NodeSpec
+from sim.replay.workload import SLICE
 from sim.text_files import Findings, read_text
 from sim.traces.batch import NO_RULES, SlurmRules
 
@@ -49,6 +52,7 @@ NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with 
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
 
+GpuCount = Annotated[int, msgspec.Meta(ge=1, le=512)]
 Labels = tuple[tuple[str, str], ...]
 AUTO = "auto"
 Ratio = Annotated[float, msgspec.Meta(ge=0.1, le=100)] | Literal["auto"]
@@ -68,6 +72,43 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     names: Annotated[tuple[str, ...], msgspec.Meta(max_length=NODES_MAX)] = ()
     speed: Annotated[float, msgspec.Meta(ge=0.01, le=100)] = 1.0
     """The factor by which batch jobs run faster on these nodes than in the trace."""
+    models: dict[str, GpuCount] = {}
+    """The number of GPUs of each model, if they differ."""
+    slices: dict[str, GpuCount] = {}
+    """The number of MIG slices of each profile. They do not count in `gpus`."""
+    gpu_memory: int | str | dict[str, int | str] = 0
+
+    def __post_init__(self) -> None:
+        if self.models and (self.model or sum(self.models.values()) > self.gpus):
+            raise ValueError("models: set gpus to the total number of whole GPUs, and omit model")
+        if isinstance(self.gpu_memory, dict) and not self.gpu_memory.keys() <= {self.model, *self.models}:
+            raise ValueError("gpu_memory: use one size, or the names in models as keys")
+        if any(0 < size < 1 << 28 for size in self.gpu_sizes.values()):
+            raise ValueError("gpu_memory: the size is too small for a GPU. Add a unit, as in 80G")
+
+    @property
+    def gpu_counts(self) -> dict[str, int]:
+        """The number of whole GPUs by model in lower case. "" stands for GPUs without a model."""
+        counts = {model.lower(): count for model, count in self.models.items()}
+        rest = self.gpus - sum(counts.values())
+        return counts | {self.model.lower(): rest} if rest else counts
+
+    @property
+    def gpu_sizes(self) -> dict[str, int]:
+        """The bytes of one GPU of each model in `gpu_counts`, or 0 if they are unknown."""
+        given = (
+            self.gpu_memory if isinstance(self.gpu_memory, dict) else dict.fromkeys(self.gpu_counts, self.gpu_memory)
+        )
+        sizes = {model.lower(): parse_size("gpu_memory", size) for model, size in given.items()}
+        return dict.fromkeys(self.gpu_counts, 0) | sizes
+
+    def with_gpus(self, types: Mapping[str, int], untyped: int) -> NodeType:
+        """Return the type with the given devices by GPU type, and further GPUs without one."""
+        slices = {name: count for name, count in types.items() if count and SLICE.fullmatch(name)}
+        models = {name: count for name, count in types.items() if count and name not in slices}
+        gpus = untyped + sum(models.values())
+        model = next(iter(models)) if len(models) == 1 and not untyped else ""
+        return msgspec.structs.replace(self, gpus=gpus, model=model, models={} if model else models, slices=slices)
 
     @property
     def cpu_milli(self) -> int:
@@ -79,12 +120,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     @property
     def memory_bytes(self) -> int:
-        match = _SIZE.fullmatch(str(self.memory))
-        if match is None:
-            raise ValueError(f"memory: {self.memory!r} is not valid. Use a number of bytes or a size such as 256G.")
-        number, unit = match.groups()
-        power = " KMGTP".index(unit.upper() or " ")
-        return int(Fraction(number) * 1024**power)
+        return parse_size("memory", self.memory)
 
     def specs(self, count: int | None = None) -> list[NodeSpec]:
         """Return the specs of `count` nodes of this type. The default is the type's own count."""
@@ -105,6 +141,15 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         cpu_milli = self.cpu_milli * config.cpu_ratio_permille // 1000
         memory_bytes = self.memory_bytes * config.memory_ratio_permille // 1000
         return msgspec.structs.replace(self, cpu=f"{cpu_milli}m", memory=memory_bytes)
+
+
+def parse_size(key: str, size: int | str) -> int:
+    """Return the bytes in a size such as 256G. Raises ValueError."""
+    match = _SIZE.fullmatch(str(size))
+    if match is None:
+        raise ValueError(f"{key}: {size!r} is not valid. Use a number of bytes or a size such as 256G.")
+    number, unit = match.groups()
+    return int(Fraction(number) * 1024 ** " KMGTP".index(unit.upper() or " "))
 
 
 class Cluster(NamedTuple):
@@ -238,18 +283,16 @@ def _node_types(kinds: Mapping[tuple[Resources, Labels], list[str]]) -> tuple[No
     """Return a node type for each list of nodes that have the same allocatable resources and labels."""
     node_types = []
     for (allocatable, labels), names in kinds.items():
-        models = [name.removeprefix(f"{GPU}/") for name, _ in allocatable.extra if name.startswith(f"{GPU}/")]
+        types = {name.removeprefix(f"{GPU}/"): count for name, count in allocatable.extra if name.startswith(f"{GPU}/")}
         node_type = NodeType(
             name=names[0],
             cpu=f"{allocatable.cpu_milli}m",
             memory=allocatable.memory_bytes // MIB * MIB,
             count=len(names),
-            gpus=dict(allocatable.extra).get(GPU, 0),
-            model=models[0] if len(models) == 1 else "",
             labels=dict(labels),
             names=tuple(names),
         )
-        node_types.append(node_type)
+        node_types.append(node_type.with_gpus(types, max(0, dict(allocatable.extra).get(GPU, 0) - sum(types.values()))))
     return tuple(node_types)
 
 
@@ -309,7 +352,7 @@ def parse_node_type(text: str) -> NodeType:
             hint = " Write numbers without commas, as in price=15000." if pair[0].isdigit() else ""
             raise ValueError(f"{pair!r} is not valid. Use KEY=VALUE.{hint}")
         if key not in NodeType.__struct_fields__:
-            raise UnknownKey(f"Unknown key {key!r}. Use cpu, memory, gpus, model, speed or price.")
+            raise UnknownKey(f"Unknown key {key!r}. Use cpu, memory, gpus, model, gpu_memory, speed or price.")
         fields[key] = value
     missing = [key for key in ("cpu", "memory") if key not in fields]
     if missing:
@@ -360,19 +403,19 @@ def format_rules(rules: SlurmRules) -> str:
 
 
 def _entry(kind: NodeType) -> str:
-    pairs = ", ".join(f"{_text(key)} = {_text(value)}" for key, value in sorted(kind.labels.items()))
     lines = ["[[node]]", f"name = {_text(kind.name)}", f"count = {kind.count}", f'cpu = "{kind.cpu_milli}m"']
     lines.append(f"memory = {kind.memory_bytes}")
-    if kind.gpus:
-        lines.append(f"gpus = {kind.gpus}")
-    if kind.model:
-        lines.append(f"model = {_text(kind.model)}")
-    lines.append(f"labels = {{{pairs}}}")
+    for key in ("gpus", "model", "models", "slices", "gpu_memory"):
+        if value := getattr(kind, key):
+            lines.append(f"{key} = {_text(value)}")
+    lines.append(f"labels = {_text(kind.labels)}")
     if kind.names:
         lines.append(f"names = [{', '.join(map(_text, kind.names))}]")
     return "\n".join([*lines, ""])
 
 
-def _text(value: str) -> str:
-    """Format a TOML basic string. JSON escape sequences are also valid in TOML."""
+def _text(value: object) -> str:
+    """Format a TOML string, number or inline table. JSON escape sequences are also valid in TOML."""
+    if isinstance(value, dict):
+        return "{" + ", ".join(f"{_text(key)} = {_text(item)}" for key, item in sorted(value.items())) + "}"
     return json.dumps(value, ensure_ascii=False)

@@ -21,7 +21,7 @@ def _shortages(source: BatchTrace, job: int, sizes: Sequence[tuple[int, int, int
 
 
 def _sizes(types: Sequence[NodeType]) -> list[tuple[int, int, int]]:
-    return [(node_type.cpu_milli // 1000, node_type.memory_bytes // MIB, node_type.gpus) for node_type in types]
+    return [(kind.cpu_milli // 1000, kind.memory_bytes // MIB, kind.gpus + sum(kind.slices.values())) for kind in types]
 
 
 def oversized_jobs(source: BatchTrace, types: Sequence[NodeType]) -> list[int]:
@@ -40,7 +40,7 @@ def needs_larger_nodes(source: BatchTrace, types: Sequence[NodeType]) -> bool:
 def describe_oversized(source: BatchTrace, types: Sequence[NodeType]) -> str:
     """Return a sentence that names one oversized job and the resource that it lacks, or "" if there is none."""
     work = source.workload
-    has_gpu_nodes = any(node_type.gpus for node_type in types)
+    has_gpu_nodes = any(node_type.gpus or node_type.slices for node_type in types)
     for job in oversized_jobs(source, types):
         details = work.details_of(job)
         if details.nodes == 1 or (details.gpus and not has_gpu_nodes):  # Other jobs can be split.

@@ -5,6 +5,7 @@ that selects an engine for these inputs, so the commands cannot disagree about t
 """
 
 import dataclasses
+from collections import Counter
 from collections.abc import Callable, Sequence
 from math import ceil
 from typing import NamedTuple
@@ -12,6 +13,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.formatting import pluralize
 from scheduler.model.job import JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
@@ -194,6 +196,15 @@ class Scenario(NamedTuple):
             }
             note = f"the {engine.name} ignores {engines.format_features(omitted)}"
             findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
+        if self.cluster is None:
+            requests = engines.request_features(self.source.workload.details) & {"job.memory_mib", "job.gpus"}
+            if requests:
+                ignored = engines.format_features(requests)
+                findings.assume(f"a pool of processors ignores {ignored}, so it may be too small; describe the nodes")
+        elif engine is not PLANNER:
+            offered = {"", *(model for host in self.hosts for model, _ in host.gpu_models)}
+            if absent := {job.gpu_model for job in self.source.workload.details} - offered:
+                findings.assume(f"no node has the GPU models {', '.join(sorted(absent))}, so their jobs use any GPU")
         if assumption := self.overcommit_assumption:
             findings.assume(assumption)
         if self.sleeps and engine is FOFOCA_QUEUE:
@@ -201,6 +212,21 @@ class Scenario(NamedTuple):
         disabled = features & engine.honours & self._disabled_features
         if disabled:
             findings.assume(f"the replays ignore {engines.format_features(disabled)}, so that all run the same jobs")
+
+    def ignored_demand(self) -> dict[str, str]:
+        """Return a clause for each partition whose jobs request something that the replay ignores."""
+        has_devices = self.cluster is not None and self.engine is not PLANNER
+        partitions = {name.partition("/")[2]: value for name, value in self.settings if isinstance(value, Partition)}
+        default = next((name for name, partition in partitions.items() if partition.default), "")
+        counts = Counter[tuple[str, str]]()
+        for job in self.source.workload.details:
+            request = job.ignored or ("parts of GPUs" if job.gpu_milli else "")
+            if request or (job.gpus and not has_devices):
+                counts[job.partition or default, request or "GPUs"] += 1
+        return {
+            partition: f"the replay ignores the requests of {count:,} {pluralize('job', count)} for {request}"
+            for (partition, request), count in reversed(counts.most_common())
+        }
 
     def with_policies(self, policies: Sequence[str]) -> list[Scenario]:
         """Return the scenario under each policy. If the agents' queue places jobs on nodes, its rivals do so too."""
@@ -339,7 +365,7 @@ def _with_speeds(work: Workload, speeds: dict[str, float], next_callback: OnStar
 
 
 def _processors_only(details: Callable[[int], Details]) -> Callable[[int], Details]:
-    return lambda job: details(job)._replace(nodes=0, gpus=0, gpu_model="")
+    return lambda job: details(job)._replace(nodes=0, gpus=0, gpu_model="", gpu_milli=0)
 
 
 def default_policy(source: BatchTrace, *, on_nodes: bool) -> str:
@@ -354,7 +380,7 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
     Hosts have memory only if the trace records the memory of its jobs. GPUs without a model can run jobs for any model.
     """
     knows_memory = source.knows_memory
-    models = tuple(sorted({node_type.model.lower() for node_type in cluster.types if node_type.model}))
+    models = {model for kind in cluster.types for model in kind.gpu_counts if model}
     return [
         Host(
             name=spec.name,
@@ -362,12 +388,20 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
             labels=tuple(sorted(kind.labels.items())),
             memory_mib=max(1, spec.memory_mib) if knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
             gpus=spec.gpus,
-            gpu_models=(kind.model.lower(),) if kind.model else models,
+            gpu_models=_gpu_models(kind, models),
+            slices=tuple(map(str.lower, kind.slices)),
         )
         for kind in cluster.types
         for spec in kind.specs()
         if spec.cpu_milli >= 1000
     ]
+
+
+def _gpu_models(kind: NodeType, models: set[str]) -> tuple[tuple[str, int], ...]:
+    counts = kind.gpu_counts | {profile.lower(): count for profile, count in kind.slices.items()}
+    if untyped := counts.pop("", 0):
+        counts |= {model: counts.get(model, 0) + untyped for model in models}
+    return tuple(sorted(counts.items()))
 
 
 def partition_members(scenario: Scenario, *, with_full_nodes: bool = False) -> dict[str, list[str]]:

@@ -61,7 +61,7 @@ def with_submit_rule(scenario: Scenario, rule: SubmitRule) -> Scenario:
 
 
 def _change(work: Workload, job: int, before: Submission, after: Submission, findings: Findings) -> None:
-    cpu, memory = work.usage[job] if work.usage else UNMEASURED  # The usage is a fraction of the request.
+    cpu, memory, *_ = work.usage[job] if work.usage else UNMEASURED  # The usage is a fraction of the request.
     if cpu is None and after.cpus < before.cpus:
         findings.assume("jobs without a recorded CPU time need all the cores that they request")
     if memory is None and after.memory_bytes < before.memory_bytes:

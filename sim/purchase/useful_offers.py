@@ -57,7 +57,7 @@ def _why_useless(today: Scenario, future: Future, expansion: Expansion, offer: O
     ]
     one_node = [int(other is offer) for other in expansion.offers]
     hosts = expansion.apply(today, one_node).hosts
-    other_models = {model for host in hosts if host.gpus for model in host.gpu_models} - set(hosts[-1].gpu_models)
+    other_models = {model for host in hosts for model, _ in host.gpu_models if not hosts[-1].gpu_count(model)}
     example = ""
     for job in jobs:
         details = work.details_of(job)

@@ -7,7 +7,7 @@ simulate the same jobs.
 """
 
 from collections import Counter
-from collections.abc import Hashable, Sequence
+from collections.abc import Hashable, Mapping, Sequence
 from math import ceil
 from typing import NamedTuple
 
@@ -36,19 +36,24 @@ class Host(NamedTuple):
     labels: tuple[tuple[str, str], ...] = ()
     memory_mib: int = 0
     gpus: int = 0
-    gpu_models: tuple[str, ...] = ()
-    """The GPU models that jobs can request from this node, in sorted order."""
+    """The number of whole GPUs."""
+    gpu_models: tuple[tuple[str, int], ...] = ()
+    """The number of devices that jobs can request by each model, including the slices."""
+    slices: tuple[str, ...] = ()
+    """The models that are MIG slices. Only jobs that request such a model get them."""
+
+    def gpu_count(self, pool: str) -> int:
+        """Return the number of devices of a model, or of all whole GPUs for ""."""
+        return dict(self.gpu_models).get(pool, 0) if pool else self.gpus
 
     @property
     def capacity(self) -> Resources:
-        extra = _gpu_resources(self.gpus, self.gpu_models)
+        extra = _gpu_resources({"": self.gpus, **dict(self.gpu_models)})
         return Resources(self.processors * 1000, (self.memory_mib or self.processors) * MIB, extra)
 
 
-def _gpu_resources(count: int, models: Sequence[str]) -> tuple[tuple[str, int], ...]:
-    if not count:
-        return ()
-    return ((GPU, count), *((f"{GPU}/{model}", count) for model in models))
+def _gpu_resources(counts: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
+    return tuple((f"{GPU}/{pool}" if pool else GPU, count) for pool, count in sorted(counts.items()) if count)
 
 
 class JobShapes:
@@ -58,7 +63,8 @@ class JobShapes:
         self._hosts = hosts
         self._settings = settings
         self._has_memory_data = all(host.memory_mib for host in hosts)
-        self._models = {model for host in hosts if host.gpus for model in host.gpu_models}
+        self._models = {model for host in hosts for model, count in host.gpu_models if count}
+        self._slices = {model for host in hosts for model in host.slices}
         self._partitions = dict(settings.of_kind(Partition))
         self._default = next((name for name, partition in self._partitions.items() if partition.default), "")
         self._shares: dict[Hashable, tuple[int, Resources]] = {}
@@ -95,6 +101,14 @@ class JobShapes:
             queueing=Queueing(account=account, partition=partition, qos=qos, licences=licences),
         )
 
+    def gpu_pools(self, details: Details) -> tuple[str, ...]:
+        """Return the pools of `Host.gpu_count` on which a job draws. It can use any GPU if no node has its model."""
+        if not details.gpus:
+            return ()
+        if details.gpu_model in self._slices:
+            return (details.gpu_model,)
+        return ("", details.gpu_model) if details.gpu_model in self._models else ("",)
+
     def _account(self, recorded: str) -> str:
         """Return the account to request. An unknown one is omitted, unless the cluster requires an association."""
         # An import has no associations with Slurm's root account.
@@ -112,12 +126,11 @@ class JobShapes:
 
     def _split(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         cores_max = max(1, max((capacity.cpu_milli for capacity in capacities), default=0) // 1000)
-        models = [details.gpu_model] if details.gpu_model in self._models else []
         nodes_max = 1 if details.nodes == 1 else capacities.total()
         for nodes in range(max(1, details.nodes, ceil(need / cores_max)), nodes_max + 1):
             cores = ceil(need / nodes)
             memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
-            extra = _gpu_resources(ceil(details.gpus / nodes), models)
+            extra = _gpu_resources(dict.fromkeys(self.gpu_pools(details), ceil(details.gpus / nodes)))
             share = Resources(cores * 1000, memory_mib * MIB, extra)
             if details.cpu_milli and nodes == 1:
                 memory_bytes = share.memory_bytes if self._has_memory_data else details.cpu_milli * MIB // 1000
@@ -128,16 +141,15 @@ class JobShapes:
 
     def _unequal_gang(self, need: int, details: Details) -> Gang | None:
         """Return a flexible gang with one task per processor on the recorded number of nodes, if that fits."""
-        if not 2 <= details.nodes <= min(need, details.gpus or need):
+        if not 2 <= details.nodes <= min(need, details.gpus or need) or details.gpu_model in self._slices:
             return None
         memory_bytes = details.memory_mib * MIB // need if self._has_memory_data else MIB
-        models = [details.gpu_model] if details.gpus and details.gpu_model in self._models else []
         gang = Gang(
             nodes=details.nodes,
             tasks=need,
             per_task=GangAmount(cpu_milli=1000, memory_bytes=memory_bytes),
             gpus=details.gpus,
-            per_gpu=GangAmount(extra=dict(_gpu_resources(1, models))),
+            per_gpu=GangAmount(extra=dict(_gpu_resources(dict.fromkeys(self.gpu_pools(details) or ("",), 1)))),
         )
         shape = gang.shape(_SMALLEST)
         slots = (shape.slots(host.capacity) for host in self.hosts_in(details.partition))

@@ -9,15 +9,19 @@ This module does not depend on clusters, policies or file formats.
 
 import math
 import random
+import re
 from bisect import bisect_left
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import accumulate
 from typing import NamedTuple
 
 from sim.errors import BadValue
+from sim.replay.nodes import WHOLE_MILLI
 
 JOBS_MAX = 10_000_000
 DAY_S = 86_400
+SLICE = re.compile(r"mig|(.*_)?(\d+c\.)?\d+g\.\d+gb\b.*")
+"""Matches the GPU types that are MIG slices: the agents' `mig`, and NVIDIA's profiles such as `a100_1g.10gb`."""
 
 
 class Job(NamedTuple):
@@ -57,6 +61,23 @@ class Details(NamedTuple):
     """The reason why a submission rule keeps the job from finishing."""
     backlog: bool = False
     """Whether the job is carried and was still pending. A larger cluster would have run it before the trace."""
+    gpu_milli: int = 0
+    """The thousandths of its one GPU that the job requests, or 0 for whole GPUs."""
+    ignored: str = ""
+    """A request that no replay can honour, such as `gres/mps`."""
+
+    @property
+    def gpu_amount(self) -> float:
+        """The number of GPUs, in which a part counts as its fraction."""
+        return self.gpu_milli / WHOLE_MILLI or self.gpus
+
+    def with_gpus(self, amount: float) -> Details:
+        """Return the details with a number of GPUs, which is either whole or a fraction of one GPU."""
+        milli = max(1, math.floor(amount * WHOLE_MILLI + 1e-6)) if amount else 0  # Three thirds must fit on one GPU.
+        gpus = math.ceil(milli / WHOLE_MILLI)
+        if milli % WHOLE_MILLI and (gpus > 1 or self.nodes > 1):
+            return self._replace(gpus=gpus, ignored="fractions of several GPUs")
+        return self._replace(gpus=gpus, gpu_milli=milli % WHOLE_MILLI)
 
 
 class JobUsage(NamedTuple):
@@ -64,6 +85,10 @@ class JobUsage(NamedTuple):
 
     cpu: float | None = None
     memory: float | None = None
+    gpu: float | None = None
+    """The utilisation of each of the job's GPUs, as a fraction of a whole device."""
+    gpu_memory_mib: float | None = None
+    """The peak memory on each of the job's GPUs."""
 
 
 class PartialUsage(JobUsage):

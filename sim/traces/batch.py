@@ -1,6 +1,7 @@
 """Detect the format of a batch trace and dispatch to its reader."""
 
 from pathlib import Path
+from typing import Annotated
 
 import msgspec
 
@@ -17,6 +18,8 @@ class SlurmRules(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     cluster_name: str = ""
     counts_memory: bool = True
     whole_node_partitions: tuple[str, ...] = ()
+    shards_per_gpu: tuple[tuple[str, Annotated[float, msgspec.Meta(gt=0)]], ...] = ()
+    """The number of shards of each GPU, by partition."""
 
 
 NO_RULES = SlurmRules()
@@ -38,7 +41,7 @@ def read_batch(
 
     Raises BadTrace if the file cannot be read, and BadValue if the format does not support the filter.
     """
-    trace = _read(path, processors, strong, strict, mapping, slurm.cluster_name)
+    trace = _read(path, processors, strong, strict, mapping, slurm)
     if not slurm.counts_memory and trace.knows_memory:
         trace.bad.assume(MEMORY_IGNORED)
         trace = trace.without_memory()
@@ -46,7 +49,7 @@ def read_batch(
 
 
 def _read(
-    path: str | Path, processors: int, strong: bool, strict: bool, mapping: str | None, cluster: str
+    path: str | Path, processors: int, strong: bool, strict: bool, mapping: str | None, slurm: SlurmRules
 ) -> BatchTrace:
     head = [] if mapping is not None else first_lines(path)
     is_history = history.matches_format(head)
@@ -68,4 +71,5 @@ def _read(
         return mapped.read_jobs(path, read_mapping(mapping), processors, strict)
     if is_accounting_log:
         return accounting.read_accounting(path, processors, strict)
-    return sacct.read_sacct(path, processors, strict, cluster=cluster, is_jobcomp=is_jobcomp)
+    shards = dict(slurm.shards_per_gpu)
+    return sacct.read_sacct(path, processors, strict, cluster=slurm.cluster_name, is_jobcomp=is_jobcomp, shards=shards)

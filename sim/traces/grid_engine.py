@@ -80,14 +80,7 @@ def add_record(records: JobRecords, line: str) -> None:
     account = next((name for name in (record.project, record.account) if name not in ("NONE", "sge")), "")
     memory_mib = _memory_mib(requests, record.slots, findings)
     nodes = _node_count(record, findings)
-    details = Details(
-        user=record.owner,
-        account=account,
-        partition=record.qname,
-        memory_mib=memory_mib,
-        gpus=_gpus(requests, findings),
-        nodes=nodes,
-    )
+    details = Details(record.owner, account, record.qname, memory_mib, nodes=nodes).with_gpus(_gpus(requests, findings))
     job = f"{record.job_number}.{record.task_number}"
     usage = _measurements(record) if nodes == 1 else {}  # Other hosts can have records of their own.
     records.add(
@@ -207,7 +200,7 @@ def _memory_mib(requests: dict[str, str], slots: int, findings: Findings) -> int
     return ceil(float(amount) * float(scale) * slots)
 
 
-def _gpus(requests: dict[str, str], findings: Findings) -> int:
+def _gpus(requests: dict[str, str], findings: Findings) -> float:
     name = next((name for name in GPUS if name in requests), None)
     if name is None:
         return 0
@@ -215,4 +208,4 @@ def _gpus(requests: dict[str, str], findings: Findings) -> int:
     count = re.match(r"\d{1,9}(\.\d+)?", requests[name])
     if count is None:  # The site defines the resource as a flag or a model.
         return 0 if requests[name].upper() == "FALSE" else 1
-    return ceil(float(count[0]))
+    return float(count[0])

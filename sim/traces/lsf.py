@@ -52,10 +52,8 @@ def add_record(records: JobRecords, line: str) -> None:
     need = max(int(fields[PROCESSORS]), int(fields[hosts_index]))
     nodes = len({host.rpartition("*")[2] for host in fields[hosts_index + 1 : status_index]})
     limit_s, effective = _limit_and_requirement(fields[status_index + OPTIONS :])
-    memory_mib, gpus = _reserved(records.findings, effective or fields[REQUIREMENT], need, max(1, nodes))
-    details = Details(
-        user=fields[USER], account=project, partition=fields[QUEUE], memory_mib=memory_mib, gpus=gpus, nodes=nodes
-    )
+    details = Details(fields[USER], project, fields[QUEUE], nodes=nodes)
+    details = _with_reserved(details, records.findings, effective or fields[REQUIREMENT], need)
     submit_s, start_s, end_s, begin_s = (int(fields[index]) for index in (SUBMIT, START, END, BEGIN))
     results = fields[status_index:]
     records.add(
@@ -75,22 +73,23 @@ def add_record(records: JobRecords, line: str) -> None:
     )
 
 
-def _reserved(findings: Findings, requirement: str, tasks: int, nodes: int) -> tuple[int, int]:
-    """Return the MiB and GPUs in a requirement such as `rusage[mem=8192:ngpus_physical=2]`, using the first
-    alternative.
-    """
+def _with_reserved(details: Details, findings: Findings, requirement: str, tasks: int) -> Details:
+    """Add the memory and GPUs in the first alternative of a requirement such as `rusage[mem=8192:ngpus_physical=2]`."""
     usage = _RUSAGE.search(requirement)
-    amounts = {"mem": 0, "ngpus": 0}
     first_alternative = usage[1].partition("||")[0] if usage else ""
     for name, amount, unit, scope in _RESERVED_AMOUNT.findall(first_alternative):
         if name == "mem" and not unit:
             findings.assume("memory without a unit is read as MB, the usual value of LSF_UNIT_FOR_LIMITS", amount)
         if not scope and tasks > 1:
             findings.assume("amounts in rusage[] are per host, as when RESOURCE_RESERVE_PER_TASK is not set")
-        multiplier = {"job": 1, "task": tasks}.get(scope, nodes)
-        scale = unit_mib(unit or "M") if name == "mem" else 1
-        amounts[name.partition("_")[0]] = ceil(float(amount) * scale * multiplier)
-    return amounts["mem"], amounts["ngpus"]
+        multiplier = {"job": 1, "task": tasks}.get(scope, max(1, details.nodes))
+        if name == "mem":
+            details = details._replace(memory_mib=ceil(float(amount) * unit_mib(unit or "M") * multiplier))
+        elif name == "ngpus_shared":  # Any number of such jobs can run on one GPU.
+            details = details._replace(ignored=name)
+        else:
+            details = details.with_gpus(float(amount) * multiplier)
+    return details
 
 
 def _limit_and_requirement(fields: Sequence[str]) -> tuple[int, str]:

@@ -570,11 +570,14 @@ class _JobParser:
         groups = values.account, values.partition, values.qos
         account, partition, qos = (row[index].strip() if index >= 0 else "" for index in groups)
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
-        memory_mib, gpus, nodes = (ceil(amount) if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
+        memory_mib, gpus, nodes = (amount if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
         cpu_milli = values.cpu(row) if values.cpu and nodes <= 1 else 0
         exact_cpu_milli = ceil(cpu_milli) if need * 1000 - 1000 < cpu_milli < need * 1000 else 0
         user = "user" if values.user is None else row[values.user].strip()
-        return Details(user, account, partition, memory_mib, gpus, nodes, cpu_milli=exact_cpu_milli, qos=qos)
+        details = Details(
+            user, account, partition, ceil(memory_mib), 0, ceil(nodes), cpu_milli=exact_cpu_milli, qos=qos
+        )
+        return details.with_gpus(gpus)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

@@ -20,7 +20,7 @@ times decrease within the hour that is repeated in autumn, the reader assumes th
 
 import re
 from collections import Counter, defaultdict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from datetime import UTC, datetime
 from itertools import chain
@@ -28,7 +28,7 @@ from math import ceil
 from pathlib import Path
 
 from sim.errors import BadTrace
-from sim.replay.workload import UNMEASURED, Details, Job, JobUsage, job_usage
+from sim.replay.workload import SLICE, UNMEASURED, Details, Job, JobUsage, job_usage
 from sim.table_syntax import Row as Cells
 from sim.table_syntax import normalize_name
 from sim.tables import Table, converted_table, open_table, read_with_format_detection
@@ -105,7 +105,8 @@ _ELEMENTS = re.compile(r"(\d{1,9})(?:-(\d{1,9})(?::([1-9]\d{0,8}))?)?")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
-_OTHER_TRES = re.compile(r"(?:^|,)((?:gres/(?!gpu)|bb/)[\w.:-]+)=")
+_SHARDS = re.compile(r"(?:^|,)gres/shard(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
+_OTHER_TRES = re.compile(r"(?:^|,)((?:gres/(?!(?:gpu|gpumem|gpuutil|shard)[:=])|bb/)[\w.:-]+)=(?!0(?:,|$))")
 _SIZE = r"(\d{1,15}(?:\.\d+)?)([KMGTP]?)"
 # The empty group gives this pattern the same three groups as `_REQUESTED_MEMORY`.
 _MEMORY = re.compile(rf"(?:^|,)mem={_SIZE}()(?=,|$)")
@@ -126,18 +127,25 @@ def matches_format(head: Sequence[str]) -> bool:
 
 
 def read_sacct(
-    path: str | Path, processors: int = 0, strict: bool = False, *, cluster: str = "", is_jobcomp: bool = False
+    path: str | Path,
+    processors: int = 0,
+    strict: bool = False,
+    *,
+    cluster: str = "",
+    is_jobcomp: bool = False,
+    shards: Mapping[str, float] = frozendict(),
 ) -> BatchTrace:
     """Read sacct output for a cluster with `processors` CPUs. With 0, the size is inferred from the jobs.
 
-    If the file has jobs of the cluster named `cluster`, those of other clusters are skipped. Raises BadTrace if the
-    file cannot be read or contains no job that ran. With `strict`, the first bad line also raises BadTrace.
+    If the file has jobs of the cluster named `cluster`, those of other clusters are skipped. `shards` has the
+    number of shards per GPU in each partition. Raises BadTrace if the file cannot be read or contains no job that ran.
+    With `strict`, the first bad line also raises BadTrace.
     """
     findings = Findings(path, strict)
-    reader, rows = read_with_format_detection(findings, lambda: _read_rows(findings, cluster, is_jobcomp))
+    reader, rows = read_with_format_detection(findings, lambda: _read_rows(findings, cluster, is_jobcomp, shards))
     names = ", ".join(sorted(reader.clusters)[:CLUSTERS_SHOWN])
     if cluster and reader.clusters and not any(_is_cluster(name, cluster) for name in reader.clusters):
-        trace = read_sacct(path, processors, strict, is_jobcomp=is_jobcomp)
+        trace = read_sacct(path, processors, strict, is_jobcomp=is_jobcomp, shards=shards)
         trace.bad.assume(f"no job belongs to the cluster {cluster}, so the jobs of {names} are used")
         return trace
     if len(reader.clusters) > 1 and not cluster:
@@ -158,15 +166,15 @@ def read_sacct(
 
 
 def _read_rows(
-    findings: Findings, cluster: str, is_jobcomp: bool, decimal_ids: bool = False
+    findings: Findings, cluster: str, is_jobcomp: bool, shards: Mapping[str, float], decimal_ids: bool = False
 ) -> tuple[_Reader, list[TraceRow]]:
     with _open(findings, is_jobcomp) as table:
         _report_unused_columns(findings, table.names)
-        reader = _Reader(findings, table, decimal_ids, cluster)
+        reader = _Reader(findings, table, decimal_ids, cluster, shards)
         rows = table.read(reader.parse_row)
     if reader.steps and not rows and reader.steps == reader.decimals:
         findings.assume("all job IDs end in .0, so they are read as job IDs that were saved as decimals, not as steps")
-        return _read_rows(findings, cluster, is_jobcomp, decimal_ids=True)
+        return _read_rows(findings, cluster, is_jobcomp, shards, decimal_ids=True)
     if reader.steps:
         kind = "job steps" if rows else "job steps, whose IDs contain a period"
         findings.ignore(kind, reader.steps)
@@ -217,7 +225,10 @@ class _Reader:
     spreadsheet rewrote as 100.0. With `decimal_ids`, such rows are read as jobs.
     """
 
-    def __init__(self, findings: Findings, table: Table, decimal_ids: bool, cluster: str) -> None:
+    def __init__(
+        self, findings: Findings, table: Table, decimal_ids: bool, cluster: str, shards: Mapping[str, float]
+    ) -> None:
+        self._shards_per_gpu = shards
         self._findings = findings
         self._names = table.names
         indexes = {normalize_name(name): index for index, name in enumerate(table.names)}
@@ -383,28 +394,36 @@ class _Reader:
         )
         resources = self._cell(row, "resources") or self._cell(row, "requested")
         node_count = self._node_count(row)
-        gpus = {kind: int(number) for kind, number in _GPUS.findall(resources)}
-        gpu_count = gpus.get("") or sum(gpus.values())
         memory_match = _MEMORY.search(resources) or _REQUESTED_MEMORY.fullmatch(memory)
         memory_mib = _memory_mib(memory_match, need, node_count) if memory_match else 0
         licences = tuple((name, int(number)) for name, number in _LICENCES.findall(resources))
-        requested = row[self._columns["requested"]] if gpu_count else ""
-        models = [kind.lower() for kind, _ in _GPUS.findall(requested) if kind]
-        model = models[0] if len(models) == 1 else ""
+        partition = partitions.partition(",")[0]
+        details = Details(user, account, partition, memory_mib, nodes=node_count, licences=licences, qos=qos)
+        if "gres/" in resources:
+            details = self._with_gpus(details, resources, self._cell(row, "requested"))
         for name in _OTHER_TRES.findall(resources):
             self._findings.assume(f"the resource {name} of jobs is ignored")
-        partition = partitions.partition(",")[0]
-        return Details(
-            user=user,
-            account=account,
-            partition=partition,
-            memory_mib=memory_mib,
-            gpus=gpu_count,
-            nodes=node_count,
-            licences=licences,
-            gpu_model=model,
-            qos=qos,
-        )
+            details = details._replace(ignored=name)
+        return details
+
+    def _with_gpus(self, details: Details, allocated: str, requested: str) -> Details:
+        pattern = _GPUS if _GPUS.search(allocated) else _SHARDS
+        counts = {kind.lower(): int(number) for kind, number in pattern.findall(allocated)}
+        amount: float = counts.get("") or sum(counts.values())
+        if not amount:
+            return details
+        # Slurm also gives slices to jobs that request any GPU. Such a job needs no more than its slice.
+        models = {kind.lower() for kind, _ in pattern.findall(requested) if kind}
+        models = models or set(filter(SLICE.fullmatch, counts))
+        if len(models) > 1:
+            details = details._replace(ignored="several GPU models at once")
+        if pattern is _SHARDS:
+            if details.partition not in self._shards_per_gpu:
+                reason = "the slurm.conf is missing, or its GPUs in the jobs' partition differ in their shards"
+                self._findings.assume(f"the resource gres/shard of jobs is ignored, because {reason}")
+                return details._replace(ignored="gres/shard")
+            amount /= self._shards_per_gpu[details.partition]
+        return details._replace(gpu_model=models.pop() if len(models) == 1 else "").with_gpus(amount)
 
     def _node_count(self, row: Cells) -> int:
         """Return the number of nodes, or 0 if it is unknown."""

@@ -29,7 +29,8 @@ def usage_with_steps(usage: JobUsage, details: Details, run_s: float, steps: Seq
     nodes = max(1, details.nodes)
     srun_node_s = sum((step.nodes or nodes) * step.run_s for step in steps if step.is_srun)
     if steps and not srun_node_s:  # Only the first node was measured, and the others probably did the same work.
-        usage = JobUsage(*(share and max(share, min(1.0, share * nodes)) for share in usage))
+        cpu, memory = (share and max(share, min(1.0, share * nodes)) for share in (usage.cpu, usage.memory))
+        usage = JobUsage(cpu, memory)
     misses_nodes = nodes > 1 and srun_node_s < COVERAGE_MIN * nodes * run_s
     may_overlap = len(measured) > 1 and any(step.start_s is None for step in measured)
     return PartialUsage(*usage) if (misses_nodes or may_overlap) and usage != UNMEASURED else usage

@@ -355,7 +355,7 @@ def test_unused_columns_and_resources_of_a_dump_are_reported() -> None:
 def test_slurm_conf_reports_stray_text_and_values_that_it_cannot_import() -> None:
     text = "NodeName=a1 Gres=gpu:a100:1,gpu:t4:1,mps:8\nPartitionName=p Nodes=a1, a2\nJobRequeue=0\n"
     site = read_slurm_conf(text + "SelectTypeParameters=CR_Core,CR_LLN\nLicenses=foo*4\n")
-    for expected in ("gres=mps:8", "several GPU models", "'a2' in the line", "jobrequeue=0", "=CR_LLN"):
+    for expected in ("gres=mps:8", "'a2' in the line", "jobrequeue=0", "=CR_LLN"):
         assert expected in "\n".join(site.not_taken)
     assert site.settings[-1] == {"kind": "licence", "name": "foo", "count": 4}
     with pytest.raises(InvalidValue, match="Define each node only once"):

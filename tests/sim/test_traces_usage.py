@@ -42,10 +42,10 @@ HISTORIES = {
 }
 
 
-def usage_in(text: str, directory: Path) -> list[JobUsage]:
+def usage_in(text: str, directory: Path) -> list[tuple[float | None, float | None]]:
     path = directory / "history"
     path.write_text(text + "\n")
-    return read_batch(path, strict=True).workload.usage
+    return [(usage.cpu, usage.memory) for usage in read_batch(path, strict=True).workload.usage]
 
 
 @pytest.mark.parametrize("name", HISTORIES)
@@ -59,7 +59,7 @@ def test_cpu_time_is_read_from_sacct_json_and_survives_an_export_to_swf(tmp_path
     assert usage_in(json.dumps({"jobs": [job]}), tmp_path) == [(0.25, None)]
     with (tmp_path / "jobs.swf").open("w") as out:
         write_swf(out, read_batch(tmp_path / "history").workload, 4, [0])
-    assert read_batch(tmp_path / "jobs.swf").workload.usage == [(0.25, None)]
+    assert read_batch(tmp_path / "jobs.swf").workload.usage == [JobUsage(0.25)]
 
 
 @pytest.mark.parametrize("cpu_time", ["00:00:00", "", "INVALID", "-1"])

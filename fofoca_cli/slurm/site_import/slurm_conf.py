@@ -29,6 +29,7 @@ SKIPPED_CHARS_MAX = 200
 UNAVAILABLE = ("DOWN", "DRAIN", "FAIL", "FAILING", "FUTURE")
 _GRES_GPU = re.compile(r"gpu(?::([a-z0-9][\w.-]*?))??(?::no_consume)?(?::(\d{1,4}))?", re.IGNORECASE)
 """Matches `gpu[:TYPE][:no_consume][:COUNT]`, and captures the type and the count."""
+_GRES_SHARD = re.compile(r"shard(?::[\w.-]+)?:(\d{1,6})", re.IGNORECASE)
 _SELECT_OPTIONS = re.compile("(cr_(cpu|core)(_memory)?|cr_memory|cr_core_default_dist_block)?", re.IGNORECASE)
 """The values of SelectTypeParameters that are imported or irrelevant."""
 DEFAULT_MEMORY = {"defmempercpu": "memory_per_cpu_bytes", "defmempernode": "memory_per_node_bytes"}
@@ -55,9 +56,9 @@ class SlurmNodes(NamedTuple):
     memory_mib: int
     gpus: int
     features: tuple[str, ...]
-    gpu_model: str = ""
     gpu_types: tuple[tuple[str, int], ...] = ()
     """The typed entries of Gres with their counts, spelled as jobs request them."""
+    shards: int = 0
 
 
 @dataclass
@@ -330,14 +331,11 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     entries = re.sub(r"\([^)]*\)", "", pairs.get("gres", "")).split(",")
     matches = [match for match in map(_GRES_GPU.fullmatch, entries) if match]
     gpus = sum(int(gpu_match[2] or 1) for gpu_match in matches)
-    models = {(gpu_match[1] or "").lower() for gpu_match in matches}
+    shards = sum(int(match[1]) for match in map(_GRES_SHARD.fullmatch, entries) if match)
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
     if non_gpu_entries := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
         site.skip(Hazard(f"{where}: gres={','.join(non_gpu_entries)} (generic resources other than GPUs)"))
-    if len(models) > 1:
-        site.not_taken.append(f"{where}: gres={pairs['gres']} (several GPU models in a node, which count as any model)")
-    model = models.pop() if len(models) == 1 else ""
     types = tuple((match[1], int(match[2] or 1)) for match in matches if match[1])
     return SlurmNodes(
         names=names,
@@ -345,8 +343,8 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
         memory_mib=parse_number(pairs, "realmemory", 1),
         gpus=gpus,
         features=tuple(filter(None, features)),
-        gpu_model=model,
         gpu_types=types,
+        shards=shards,
     )
 
 

@@ -37,7 +37,7 @@ def test_nodes_and_partitions_are_imported() -> None:
     assert site.name == "hopper"
     assert site.nodes == [
         SlurmNodes(("n01", "n02", "n03"), 32, 128_000, 0, ()),
-        SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast"), gpu_types=(("a100", 2), ("t4", 1))),
+        SlurmNodes(("gpu1", "gpu2"), 8, 128_000, 3, ("a100", "fast"), gpu_types=(("a100", 2), ("t4", 1)), shards=8),
     ]
     settings = {(setting["kind"], setting["name"]): setting for setting in site.settings}
     batch, gpu, old = (settings["partition", name] for name in ("batch", "gpu", "old"))
@@ -67,7 +67,6 @@ def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
         "node gpu[1-2]: weight=10 (node ordering)",
         "node gpu[1-2]: gres=shard:8 (generic resources other than GPUs)",
-        "node gpu[1-2]: gres=gpu:a100:2,gpu:t4:1,shard:8 (several GPU models in a node, which count as any model)",
         "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
     ]
 
