@@ -959,6 +959,7 @@ class NodeDocument(TypedDict):
     closed_by: str
     closed_unix_s: int
     withdrawn: dict[str, int]
+    withdrawals: list[WithdrawalDocument]
     orphans: dict[str, int]
     headroom: AmountsDocument | None
     peak: AmountsDocument | None
@@ -1046,6 +1047,7 @@ class PartialNodeDocument(TypedDict, total=False):
     closed_by: ReadOnly[str]
     closed_unix_s: ReadOnly[int]
     withdrawn: ReadOnly[dict[str, int]]
+    withdrawals: ReadOnly[list[WithdrawalDocument]]
     orphans: ReadOnly[dict[str, int]]
     headroom: ReadOnly[AmountsDocument | None]
     peak: ReadOnly[AmountsDocument | None]
@@ -2031,6 +2033,12 @@ class WaitingDocument(TypedDict):
     name: NotRequired[str]
     waits_for: NotRequired[str]
     unschedulable: NotRequired[str]
+
+class WithdrawalDocument(TypedDict):
+    resource: str
+    reason: str
+    is_cordoned: bool
+    indexes: list[int]
 
 class WorkflowBody(TypedDict):
     jobs: Mapping[str, StepBody]

@@ -34,6 +34,8 @@ class HostFacts(msgspec.Struct, frozen=True, kw_only=True):
     trouble: str = ""
     is_unfit: bool = False
     is_suspect: bool = False
+    device_fault: str = ""
+    """The reason why it has withdrawn devices that no operator has cordoned."""
     volume_errors: Mapping[str, str] = {}
     """The reason why each of its host volumes is unavailable."""
     homes_difference: str = ""

@@ -33,6 +33,7 @@ class Kind(enum.StrEnum):
     JOBS_UNREPLICATED = "jobs-unreplicated"
     NODE_ERROR = "node-error"
     NODE_SUSPECT = "node-suspect"
+    DEVICE_WITHDRAWN = "device-withdrawn"
     POWER_FAILED = "power-failed"
     LINK_BROKEN = "link-broken"
     NETWORKS_OVERLAP = "networks-overlap"

@@ -141,6 +141,9 @@ def _host(host: HostFacts) -> Iterator[Problem]:
     if host.is_suspect:
         text = f"Tasks fail on {name} and succeed on other nodes."
         yield _problem(Kind.NODE_SUSPECT, name, text, f"Check the mounts and programs of {name}.")
+    if host.device_fault:
+        text = f"{name} has withdrawn a GPU or another device."
+        yield _problem(Kind.DEVICE_WITHDRAWN, name, text, show, cause=host.device_fault)
     if host.homes_difference:
         text = f"{name} gets no sites, because its homes are not those of the other hosts."
         instruction = f"Mount the shared file system on {name}."

@@ -42,6 +42,9 @@ NODES = click.argument(
 REASON = click.option(
     "--reason", metavar="TEXT", help="Reason to show in `fofoca node ls`, the console and `sinfo -R`."
 )
+GPUS = click.option(
+    "--gpu", metavar="LIST", help="Change only these GPUs of a running node, by number or UUID, such as 0,3."
+)
 POLL_INTERVAL_S = 1.0
 IDS_PER_LIST = 300
 """The number of job IDs that fits in a request line."""
@@ -159,22 +162,24 @@ def _running_tasks(agents: Agents, job: int) -> list[int]:
 
 @click.command()
 @NODES
+@GPUS
 @REASON
 @connect.connection_options
-def cordon(names: tuple[str, ...], reason: str | None) -> None:
+def cordon(names: tuple[str, ...], gpu: str | None, reason: str | None) -> None:
     """Mark nodes, such as n4 or n[4-9], as unschedulable. Running tasks continue.
 
     A node stays cordoned, even across restarts, until you run `fofoca node uncordon`. It can be asleep or unreachable.
     """
-    _send_node_action(connect.agents(), names, "cordon", reason=reason)
+    _send_node_action(connect.agents(), names, "cordon", gpu=gpu, reason=reason)
 
 
 @click.command()
 @NODES
+@GPUS
 @connect.connection_options
-def uncordon(names: tuple[str, ...]) -> None:
-    """Mark cordoned or drained nodes as schedulable again."""
-    _send_node_action(connect.agents(), names, "uncordon")
+def uncordon(names: tuple[str, ...], gpu: str | None) -> None:
+    """Mark cordoned or drained nodes as schedulable again. Cordoned GPUs need --gpu."""
+    _send_node_action(connect.agents(), names, "uncordon", gpu=gpu)
 
 
 @click.command()

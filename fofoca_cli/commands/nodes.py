@@ -419,6 +419,7 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
         notes.append(f"reason: {node['closed_for']}")
     notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]
     notes += [f"{count} {name} withdrawn" for name, count in node.get("withdrawn", {}).items() if "/" not in name]
+    notes += [withdrawal["reason"] for withdrawal in node.get("withdrawals", ())]
     if node.get("suspect"):
         notes.append(f"suspect: {node['suspect']} (`fofoca events` has the error)")
     notes += [_format_reservation(reservation) for reservation in node.get("reservations") or ()]

@@ -48,8 +48,9 @@ from node.host.device_watch import DeviceWatch
 from node.host.devices.cores import CorePool, cores_by_memory_node
 from node.host.devices.cpu_topology import read_cores
 from node.host.devices.dedicated_cores import DedicatedCores
-from node.host.devices.device_instances import GPU, Instances, amounts, rules, usable, withdrawn_amounts
+from node.host.devices.device_instances import GPU, Instances, amounts, rules, usable, withdrawals, withdrawn_amounts
 from node.host.devices.device_pool import DevicePool
+from node.host.devices.gpu_cordons import GpuCordons
 from node.host.inventory import (
     Inventory,
     UsageSampler,
@@ -139,12 +140,14 @@ class NodeContainers:
         configured = Resources(resources.cpu_milli or 0, resources.memory_bytes or 0)
         reserve = Resources(resources.reserve_cpu_milli, resources.reserve_memory_bytes)
         inventory = take_inventory(configured, reserve, extra, runtime.name)
-        return msgspec.structs.replace(inventory, withdrawn=tuple(sorted(withdrawn_amounts(described).items())))
+        withdrawn = tuple(sorted(withdrawn_amounts(described).items()))
+        return msgspec.structs.replace(inventory, withdrawn=withdrawn, withdrawals=withdrawals(described))
 
     async def find_devices(self) -> DeviceWatch:
         resources = self._config.resources
         is_lab_host = not self._failover_host and lab_hints.has_gpus(self._name)
-        devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None or is_lab_host)
+        cordons = GpuCordons(self._directory.root / "gpu-cordons.json")
+        devices = DeviceWatch(resources.extra, find=resources.cpu_milli is None or is_lab_host, cordons=cordons)
         await devices.start()
         return devices
 

@@ -123,6 +123,7 @@ class UsageMeter:
             capacity=self._inventory.capacity,
             allocatable=self._inventory.allocatable,
             withdrawn=self._inventory.withdrawn,
+            withdrawals=self._inventory.withdrawals,
             used=used,
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault=self._current_fault(),

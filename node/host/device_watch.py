@@ -13,7 +13,17 @@ import trio
 
 from node.base import logs
 from node.host.devices.cdi import SPEC_DIRECTORIES, read_kinds, spec_files
-from node.host.devices.device_instances import GPU, Instances, describe_instances, offers_gpus, usable
+from node.host.devices.device_instances import (
+    GPU,
+    DeviceInstance,
+    Instances,
+    describe_instances,
+    offers_gpus,
+    usable,
+    with_earlier_facts,
+)
+from node.host.devices.gpu_cordons import GpuCordons, with_cordons
+from node.host.devices.gpu_facts import AMD, drm_facts
 from node.host.devices.nvidia_driver import DriverView, NvidiaDriver
 from node.host.errors import HostError
 
@@ -35,8 +45,16 @@ class DeviceWatch:
     `extra` and `find` are passed to `describe_instances`.
     """
 
-    def __init__(self, extra: Mapping[str, str], *, find: bool, directories: Sequence[Path] = SPEC_DIRECTORIES) -> None:
+    def __init__(
+        self,
+        extra: Mapping[str, str],
+        *,
+        find: bool,
+        directories: Sequence[Path] = SPEC_DIRECTORIES,
+        cordons: GpuCordons | None = None,
+    ) -> None:
         self._extra = extra
+        self._cordons = cordons
         self._find = find
         self._directories = directories
         self._versions: object = None
@@ -69,6 +87,12 @@ class DeviceWatch:
         self._requested.set()
         with trio.move_on_after(WAIT_MAX_S):
             await self._polled.wait()
+
+    async def cordon(self, gpus: Sequence[DeviceInstance], text: str) -> None:
+        """Store the `DeviceInstance.cordon` of these GPUs, and wait until it applies. Raises HostError on failure."""
+        assert self._cordons is not None
+        await self._cordons.set(gpus, text)
+        await self.check()
 
     async def run(self, apply: Callable[[Instances, Xids], Awaitable[None]], is_held: Callable[[str], bool]) -> None:
         """Call `apply` with all devices and the GPUs' new errors after each poll, until cancelled.
@@ -107,7 +131,14 @@ class DeviceWatch:
 
     def _read_if_changed(self) -> Instances:
         view = self.driver.view and self.driver.view.without_usage()
-        versions = view, {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)}
+        cordons = self._cordons.stored if self._cordons else ()
+        amd = [drm_facts(gpu.files) for gpu in self.described.get(GPU, ()) if gpu.vendor == AMD]
+        versions = (
+            view,
+            amd,
+            cordons,
+            {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)},
+        )
         mounted = {file.path for devices in self.described.values() for one in devices for file in one.edits.files}
         if (
             versions == self._versions
@@ -117,6 +148,7 @@ class DeviceWatch:
             return self.described
         self._versions = versions
         described = describe_instances(self._extra, read_kinds(self._directories), find=self._find, driver=view)
+        described = with_cordons(with_earlier_facts(described, self.described), cordons)
         devices = [instance for instances in described.values() for instance in instances]
         self.assignable |= {file.number for device in devices for file in device.edits.devices}
         missing = (path for device in devices for path in (*device.edits.missing, *device.edits.omitted))

@@ -20,6 +20,7 @@ import psutil
 from node.base.affinity import usable_cores
 from node.host.agent_limits import AgentLimits, read_agent_limits
 from node.host.errors import HostError
+from scheduler.model.report import Withdrawal
 from scheduler.model.resources import Resources, format_amount
 
 
@@ -31,7 +32,8 @@ class Inventory(msgspec.Struct, frozen=True):
     labels: tuple[tuple[str, str], ...]
     """The sorted labels kernel, arch, cgroup (v1, v2, hybrid or none) and runtime."""
     withdrawn: tuple[tuple[str, int], ...] = ()
-    """See `Report.withdrawn`."""
+    withdrawals: tuple[Withdrawal, ...] = ()
+    """See `Report` for both fields."""
 
 
 @dataclass(frozen=True, slots=True)

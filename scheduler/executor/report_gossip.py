@@ -141,7 +141,8 @@ def _site_growth(report: Report) -> Resources:
 
 def _urgent_fields(report: Report) -> tuple[object, ...]:
     """Return the fields whose changes must be published at once."""
-    return report.largest, report.labels, report.accepting, report.draining, report.trouble, report.failing
+    faults = report.trouble, report.failing, report.withdrawals
+    return report.largest, report.labels, report.accepting, report.draining, faults
 
 
 def _non_load_fields(report: Report) -> tuple[object, ...]:

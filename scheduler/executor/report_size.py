@@ -62,7 +62,7 @@ def _split(report: Report) -> LabelSplit:
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
     bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None)
-    bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None, withdrawn=())
+    bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None, withdrawn=(), withdrawals=())
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
     overflow: set[tuple[str, str]] = set()
     remaining_bytes = OVERFLOW_BYTES_MAX
@@ -92,6 +92,7 @@ def encode_bounded(report: Report) -> bytes:
     # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
     reductions: tuple[dict[str, object], ...] = (
         {"ends": (), "tiers": ()},
+        {"withdrawals": ()},
         no_tags,
         {"trouble": "", "failing": None},
         {"spare": None, "sites": None},

@@ -164,6 +164,7 @@ class NodeReporter(Component):
             gpu_reserve=self._config.gpu_reserve,
             sites=self._hooks.site_load(),
             withdrawn=measured.withdrawn,
+            withdrawals=measured.withdrawals,
         )
         report = self.running_tags.add_to(report)
         if not self._capacity.exclusive:

@@ -22,6 +22,7 @@ from scheduler.model.job import JobSpec
 from scheduler.model.messages import WatchedJobStatus
 from scheduler.model.notice import Notice
 from scheduler.model.ranges import Ranges
+from scheduler.model.report import Withdrawal
 from scheduler.model.resources import Resources
 from scheduler.model.run_claim import RunClaim
 from scheduler.model.schedule import Schedule
@@ -356,7 +357,8 @@ class ResourcesMeasured(Event, frozen=True, gc=False):
     tasks_total: Resources | None = None
     """The usage of all tasks together in the period of `tasks`, including tasks that were too short to be listed."""
     withdrawn: tuple[tuple[str, int], ...] = ()
-    """See `Report.withdrawn`."""
+    withdrawals: tuple[Withdrawal, ...] = ()
+    """See `Report` for both fields."""
     gpus: tuple[Gpu, ...] = ()
     """The GPUs that `allocatable` and `withdrawn` count. Empty if they are only a number in the configuration."""
 

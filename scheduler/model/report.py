@@ -77,6 +77,15 @@ NO_REASON = ("", "", 0)
 FaultText = Annotated[str, msgspec.Meta(max_length=FAULT_CHARS_MAX)]
 
 
+class Withdrawal(msgspec.Struct, frozen=True, gc=False):
+    """The devices of a node that are withdrawn for the same reason. `is_cordoned` is whether an operator chose that."""
+
+    resource: str
+    reason: str
+    is_cordoned: bool
+    indexes: tuple[int, ...]
+
+
 class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The state that a node publishes about itself.
 
@@ -137,6 +146,8 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     sites: SiteLoad | None = None
     withdrawn: tuple[tuple[str, int], ...] = ()
     """The devices that are not allocatable until they have recovered, as in `Resources.extra`."""
+    withdrawals: tuple[Withdrawal, ...] = ()
+    """The reasons for `withdrawn`, if the report has space for them."""
 
     @property
     def lacks_tags(self) -> bool:

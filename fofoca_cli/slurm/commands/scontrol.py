@@ -4,6 +4,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
+from itertools import chain, islice
 from typing import Literal
 
 from fofoca.documents import JobAction
@@ -34,7 +35,7 @@ from fofoca_cli.slurm.syntax import parse_time
 from fofoca_cli.support.repeated_commands import require_own_process
 from node.base.errors import ApiProblem, InvalidValue
 from node.base.notation.host_lists import expand_hosts
-from node.base.notation.task_ranges import format_ranges
+from node.base.notation.task_ranges import format_ranges, parse_ranges
 from scheduler.model.ranges import Ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import SET_DOWN
 lazy from fofoca_cli.slurm.output.documents import document
@@ -49,6 +50,8 @@ OPTIONS = table_of(
 
 INVALID_JOB = "Invalid job id specified"
 SPECIAL_EXIT = frozenset({"state=specialexit", "state=se"})
+GPUS_MAX = 256
+"""No node has so many GPUs, so the start of a longer list is rejected too."""
 NODE_FIELDS = ("State", "Reason")
 ALTERNATIVES = {
     **dict.fromkeys(
@@ -420,7 +423,31 @@ def _drain(name: str, reason: str) -> None:
         warn(as_advice(f"warning: {name} accepts no new tasks, but its services stay. {advice}"))
 
 
+def _update_gpus(names: str, assignments: dict[str, str]) -> int:
+    """Cordon or uncordon GPUs, with the syntax of Slurm 26.11."""
+    fields = _expand_names(assignments, ("TresName", "Index", "Uuid", "Action", "Reason"))
+    action = fields.get("Action", "").lower()
+    if (
+        fields["TresName"] != "gres/gpu"
+        or action not in ("drain", "resume")
+        or ("Index" in fields) == ("Uuid" in fields)
+    ):
+        raise OptionError("error: Use TresName=gres/gpu with either Index= or Uuid=, and Action=Drain or Action=Resume")
+    gpus = fields.get("Uuid", "")
+    if "Index" in fields:
+        indexes = (range(first, last + 1) for first, last in parse_ranges(fields["Index"], "Index"))
+        gpus = ",".join(map(str, islice(chain.from_iterable(indexes), GPUS_MAX)))
+    for name in expand_hosts(names):
+        if action == "drain":
+            AgentClient().cordon_node(name, gpu=gpus, reason=fields.get("Reason"))
+        else:
+            AgentClient().uncordon_node(name, gpu=gpus)
+    return 0
+
+
 def _update_node(names: str, assignments: dict[str, str]) -> int:
+    if "tresname" in assignments:
+        return _update_gpus(names, assignments)
     fields = _expand_names(assignments, NODE_FIELDS)
     state = fields.get("State", "").lower()
     reason = fields.get("Reason", "")

@@ -1,6 +1,7 @@
 """Present the API's nodes and partitions as Slurm's commands list them."""
 
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any, Literal, NamedTuple, cast
 
@@ -298,8 +299,11 @@ def features(node: PartialNodeDocument) -> str:
 def extras(node: PartialNodeDocument, of: AmountsField) -> str:
     """Format a node's allocatable or committed generic resources, such as `gpu:4`, by type where types exist."""
     counts: dict[str, int] = node.get(of, {}).get("extra", {})
-    if of == "committed":
-        counts = {name: counts.get(name, 0) for name in (*node.get("allocatable", {}).get("extra", {}), *counts)}
+    configured = Counter(node.get("allocatable", {}).get("extra", {})) + Counter(node.get("withdrawn", {}))
+    if of == "allocatable":
+        counts = configured
+    elif of == "committed":
+        counts = {name: counts.get(name, 0) for name in (*configured, *counts)}
         for name in [resource for resource in counts if "/" not in resource]:
             types = [resource for resource in counts if resource.startswith(f"{name}/")]
             if len(types) == 1:
@@ -308,6 +312,16 @@ def extras(node: PartialNodeDocument, of: AmountsField) -> str:
                 # A request without a type can use any type.
                 counts = {resource: count for resource, count in counts.items() if resource not in types}
     return ",".join(format_extras(counts))
+
+
+def drained_tres(node: PartialNodeDocument) -> str:
+    """Format a node's withdrawn devices with their reasons, such as `gres/gpu(IDX:0,3)(the driver has lost it)`."""
+    reasons = [
+        f"gres/{group['resource']}(IDX:{','.join(map(str, group['indexes']))})({group['reason']})"
+        for group in node.get("withdrawals", ())
+    ]
+    counts = [f"gres/{name}(CNT:{count})" for name, count in node.get("withdrawn", {}).items() if "/" not in name]
+    return ",".join(reasons or counts)
 
 
 def megabytes(node: PartialNodeDocument, of: AmountsField) -> str:
@@ -346,7 +360,8 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("d", "disk", "TMP_DISK", lambda group: tmp_disk(group.representative)),
     ("D", "nodes", "NODES", lambda group: str(len(group.nodes))),
     ("e", "freemem", "FREE_MEM", lambda group: _free(group.representative)),
-    ("E", "reason", "REASON", lambda group: reason(group.representative) or "none"),
+    ("E", "reason", "REASON",
+        lambda group: reason(group.representative) or drained_tres(group.representative) or "none"),
     ("f", "features", "AVAIL_FEATURES", lambda group: features(group.representative) or "(null)"),
     ("F", "nodeaiot", "NODES(A/I/O/T)", _counts),
     ("g", "groups", "GROUPS", lambda group: group.partition.names("groups") or "all"),

@@ -72,6 +72,7 @@ CPUAlloc={used} CPUEfctv={cores} CPUTot={cores} CPULoad={cpusload}
 AvailableFeatures={features}
 ActiveFeatures={featuresact}
 Gres={gres}
+DrainedTRES={drained}
 NodeAddr={nodeaddr} NodeHostName={nodehost} Version={version}
 RealMemory={memory} AllocMem={allocmem} FreeMem={freemem} Sockets={sockets} Boards=1
 State={state} ThreadsPerCore={threads} TmpDisk={disk} Weight={weight} Owner=N/A MCS_label=N/A
@@ -218,6 +219,7 @@ def node_entry(node: NodeDocument, known: Iterable[Partition]) -> Entry:
         NodeGroup(Partition("", (node,)), (node,)),
         arch=node["labels"].get("arch", NONE),
         used=used_cores,
+        drained=nodes.drained_tres(node) or None,
         state=state.replace("DRAINED", "IDLE+DRAIN").replace("DRAINING", "MIXED+DRAIN"),
         partitions=",".join(partition.name for partition in node_partitions),
         all=totals([node]).replace(",node=1", ""),  # Slurm omits the count for a single node

@@ -81,8 +81,12 @@ class FactSources:
         if FAILOVER_LABEL in labels:
             return facts
         unavailable = filter(None, labels.get(UNAVAILABLE_LABEL, "").split(","))
+        device_faults = [withdrawal.reason for withdrawal in report.withdrawals if not withdrawal.is_cordoned]
+        if report.withdrawn and not report.withdrawals:
+            device_faults = ["the reasons do not fit in its report"]
         return msgspec.structs.replace(
             facts,
+            device_fault="; ".join(device_faults),
             trouble=report.trouble,
             is_unfit=report.is_unfit,
             is_suspect=bool(report.failing),

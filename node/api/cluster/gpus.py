@@ -16,7 +16,7 @@ _UNMEASURED = Gpu(uuid="", minor=0, model="")
 class GpuDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A GPU or a MIG slice. A measurement is null if it is unknown.
 
-    - `state`: free, allocated or withdrawn.
+    - `state`: free, allocated, cordoned or withdrawn. Tasks can still run on a GPU in the last two states.
     - `reason`: why the GPU is withdrawn, or why only some jobs can use it.
     - `utilization`: the fraction of the driver's last sampling period in which a kernel ran.
     - `processes`: the number of processes, including those that Fofoca did not start.
@@ -50,11 +50,11 @@ def _document(gpu: DeviceInstance, measured: Gpu, *, is_held: bool) -> GpuDocume
         index=gpu.index,
         type=gpu.type,
         uuid=gpu.uuid,
-        state="withdrawn" if gpu.withdrawal_reason else "allocated" if is_held else "free",
+        state="withdrawn" if gpu.defect else "cordoned" if gpu.cordon else "allocated" if is_held else "free",
         reason=gpu.withdrawal_reason or ("images need a CDI spec" if gpu.needs_host_software else ""),
         utilization=None if measured.utilization_percent is None else measured.utilization_percent / 100,
         used_memory_bytes=measured.used_memory_bytes,
-        memory_bytes=measured.memory_bytes,
+        memory_bytes=gpu.memory_bytes,
         power_watts=None if measured.power_milliwatts is None else measured.power_milliwatts / 1000,
         processes=None if measured.processes is None else len(measured.processes),
     )

@@ -21,18 +21,23 @@ from node.base.errors import Conflict, HostUnreachable, NotFound, shorten
 from node.driver import host_work
 from node.driver.cordons import Cordon
 from node.driver.host_removal import HostRemoval
+from node.host.device_watch import DeviceWatch
+from node.host.devices.gpu_cordons import select_gpus
 from node.images.exchange import ImageExchange
 from node.peers.fan_out import Targets
 from node.peers.gossip import GossipService
 from node.volumes.backups import Backups
 from scheduler.model.formatting import abbreviate_list, did_you_mean
 from scheduler.model.job_warning import WarningText, as_delay
+from scheduler.model.notice import format_notice_text
+from scheduler.model.report import REASON_CHARS_MAX
 from scheduler.model.risk import Risk, RiskCode
 from scheduler.snapshot import JOBS_PER_PAGE_MAX, NodeSnapshot
 
 NAMED_MAX = 5
 DEADLINE_MAX_S = 366 * 86_400.0
 REASON = Parameter("reason", "string", "reason to record with the change")
+GPUS = Parameter("gpu", "string", "numbers or UUIDs of the GPUs to change instead of the node, separated by commas")
 
 log = logs.get("api")
 
@@ -202,7 +207,7 @@ async def _at_node_if_running(context: RequestContext, handle_locally: LocalHand
     """Forward a directive to a running host. For another host of the cluster, this node stores the directive."""
     services = context.services
     name = context.path("name")
-    if name not in services.hosts.records.names():
+    if name not in services.hosts.records.names() or "gpu" in context.request.query_params:
         return await at_node(context, handle_locally)
     if services.hosts.status(name).is_running and not context.forwarded:
         try:
@@ -226,16 +231,29 @@ async def _direct(context: RequestContext, name: str, directive: Cordon) -> None
         records.cordons.withdraw(name)
 
 
-@route("POST /v1/nodes/{name}/cordon", REASON, at=_at_node_if_running, status=202, operators="cordon a node")
-async def cordon(context: RequestContext) -> NodeOrderDocument:
-    """Mark a node as unschedulable."""
+@route("POST /v1/nodes/{name}/cordon", REASON, GPUS, at=_at_node_if_running, status=202, operators="cordon a node")
+async def cordon(context: RequestContext, *, watch: DeviceWatch) -> NodeOrderDocument:
+    """Mark a node, or some of its GPUs, as unschedulable."""
+    if "gpu" in context.request.query_params:
+        reason = context.text("reason")[:REASON_CHARS_MAX]
+        return await _cordon_gpus(context, watch, format_notice_text(f"cordoned by {context.principal.name}", reason))
     return await _set_accepting(context, context.path("name"), accepting=False, reason=context.text("reason"))
 
 
-@route("POST /v1/nodes/{name}/uncordon", at=_at_node_if_running, status=202, operators="uncordon a node")
-async def uncordon(context: RequestContext) -> NodeOrderDocument:
-    """Mark a node as schedulable again. This also stops a drain."""
+@route("POST /v1/nodes/{name}/uncordon", GPUS, at=_at_node_if_running, status=202, operators="uncordon a node")
+async def uncordon(context: RequestContext, *, watch: DeviceWatch) -> NodeOrderDocument:
+    """Mark a node, or some of its GPUs, as schedulable again. For a node, this also stops a drain."""
+    if "gpu" in context.request.query_params:
+        return await _cordon_gpus(context, watch, "")
     return await _set_accepting(context, context.path("name"), accepting=True)
+
+
+async def _cordon_gpus(context: RequestContext, watch: DeviceWatch, text: str) -> NodeOrderDocument:
+    """Cordon the requested GPUs of this host, or uncordon them if `text` is empty."""
+    machine = context.services.jobs.machine
+    machine.version.require(11, "--gpu")
+    await watch.cordon(select_gpus(watch.described, machine.node, context.text("gpu")), text)
+    return NodeOrderDocument(node=machine.node, accepting=machine.cordon() is None)
 
 
 @route("POST /v1/node/accepting", operators="cordon a node")

@@ -12,6 +12,7 @@ from node.api.schema.power_documents import NodePowerDocument
 from node.api.schema.step_documents import TaskStepsDocument
 from node.security.tokens import Role
 from scheduler.home.aliases import JobAlias
+from scheduler.model.report import Withdrawal
 from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.spec.script_component import ScriptComponent
 from scheduler.model.task import Resize
@@ -48,6 +49,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `closed_for`: the operator's reason for cordoning or draining the node.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
     - `withdrawn`: the number of devices that are not allocatable until they have recovered, by resource.
+    - `withdrawals`: the reasons for `withdrawn`. They can be absent if there are very many.
     - `orphans`: the number of running tasks whose home node has lost their record, by home node.
     - `headroom`: the CPU and memory that new tasks can really use. It is negative if a shortage is expected.
     - `peak`: the predicted worst-case combined usage of its tasks, or null if the node does not report it.
@@ -81,6 +83,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     closed_by: str = ""
     closed_unix_s: int = 0
     withdrawn: dict[str, int] = {}
+    withdrawals: tuple[Withdrawal, ...] = ()
     orphans: dict[str, int] = {}
     headroom: Amounts | None = None
     peak: Amounts | None = None

@@ -14,9 +14,10 @@ import msgspec
 from node.base import logs
 from node.host.devices.cdi import DEVICE, KIND, DeviceKind, Edits, device_file
 from node.host.devices.device_files import DRM, NVIDIA_GPU, identifying, is_slice, named, overlap, whole_device
-from node.host.devices.gpu_facts import gpu_facts
-from node.host.devices.nvidia_driver import DriverView
+from node.host.devices.gpu_facts import AMD, gpu_facts
+from node.host.devices.nvidia_driver import UNLISTED, DriverView
 from node.host.errors import HostError
+from scheduler.model.report import REASON_CHARS_MAX, Withdrawal
 
 GPU = "gpu"
 TYPE = r"[A-Za-z0-9][A-Za-z0-9._-]{0,30}"
@@ -74,6 +75,12 @@ class DeviceInstance(msgspec.Struct, frozen=True):
     """The device's number on the host. It does not change when another device is withdrawn."""
     uuid: str = ""
     vendor: str = ""
+    memory_bytes: int | None = None
+    """The size of a whole GPU's memory, or None if it is unknown."""
+    bus: str = ""
+    """The GPU's PCI address, as its driver spells it."""
+    cordon: str = ""
+    """Who has cordoned the GPU and why, or "". Its running tasks continue."""
     duplicate_of: str = ""
     """The source of an earlier entry for the same device."""
     fault: str = ""
@@ -92,6 +99,11 @@ class DeviceInstance(msgspec.Struct, frozen=True):
     @property
     def withdrawal_reason(self) -> str:
         """The reason why the device is not offered, or "" if it is."""
+        return ", and ".join(filter(None, (self.defect, self.cordon)))
+
+    @property
+    def defect(self) -> str:
+        """The reason why the device could not be offered even without a cordon, or ""."""
         if self.duplicate_of:
             return f"already offered as {self.duplicate_of}"
         if self.fault:
@@ -149,6 +161,21 @@ def describe_instances(
                 for gpu in _instances(GPU, f"/dev/nvidia{minor}", {}, driver)
             ]
     return {name: _mark_duplicates(_numbered(devices)) for name, devices in by_name.items()}
+
+
+def with_earlier_facts(described: Instances, earlier: Instances) -> Instances:
+    """Restore what /sys no longer has about an AMD GPU, so that its cordon holds and jobs for its type wait for it."""
+    known = {gpu.source: gpu for gpu in earlier.get(GPU, ()) if gpu.vendor == AMD and gpu.memory_bytes}
+
+    def completed(gpu: DeviceInstance) -> DeviceInstance:
+        old = known.get(gpu.source)
+        if old is None or old.files != gpu.files:
+            return gpu
+        if gpu.memory_bytes is None:
+            return msgspec.structs.replace(old, edits=gpu.edits, fault=UNLISTED, has_failed=True)
+        return msgspec.structs.replace(gpu, uuid=gpu.uuid or old.uuid)
+
+    return {name: list(map(completed, devices)) if name == GPU else devices for name, devices in described.items()}
 
 
 def _numbered(devices: Sequence[DeviceInstance]) -> Iterator[DeviceInstance]:
@@ -245,6 +272,8 @@ def _completed(
         index=UNNUMBERED if facts.index is None else facts.index,
         uuid=facts.uuid,
         vendor=facts.vendor,
+        memory_bytes=facts.memory_bytes,
+        bus=facts.bus,
         fault=facts.fault,
         has_failed=facts.has_failed,
     )
@@ -315,6 +344,16 @@ def withdrawn_amounts(described: Instances) -> dict[str, int]:
     """Return the `amounts` of the withdrawn devices."""
     withdrawn = {name: [one for one in distinct(listed) if one.withdrawal_reason] for name, listed in described.items()}
     return amounts({}, withdrawn)
+
+
+def withdrawals(described: Instances) -> tuple[Withdrawal, ...]:
+    """Return the withdrawn devices, grouped by their reason."""
+    groups: dict[tuple[str, str, bool], list[int]] = {}
+    for name, listed in described.items():
+        for device in distinct(listed):
+            if reason := device.withdrawal_reason[:REASON_CHARS_MAX]:
+                groups.setdefault((name, reason, bool(device.cordon)), []).append(device.index)
+    return tuple(Withdrawal(*key, tuple(sorted(indexes))) for key, indexes in groups.items())
 
 
 def rules(instances: Instances) -> list[str]:

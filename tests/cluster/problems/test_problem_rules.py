@@ -28,7 +28,9 @@ EVERYTHING = Facts(
     unix_s=NOW,
     hosts=[
         HostFacts(name="n1", trouble=PATH, is_unfit=True, volume_errors={"homes": PATH}, homes_difference=PATH),
-        HostFacts(name="n2", trouble=PATH, is_suspect=True, power_error=PATH, volume_errors={"homes": PATH}),
+        HostFacts(
+            name="n2", trouble=PATH, is_suspect=True, power_error=PATH, volume_errors={"homes": PATH}, device_fault=PATH
+        ),
         HostFacts(name="n3", state="failed"),
         HostFacts(name="n4", state="left"),
     ],

@@ -47,6 +47,7 @@ async def test_node_list_has_all_fields(cluster):
         "closed_unix_s": 0,
         "trouble": "",
         "withdrawn": {},
+        "withdrawals": [],
         "orphans": {},
         "headroom": {"cpu_milli": 1500, "memory_bytes": 1 << 30},
         "peak": None,

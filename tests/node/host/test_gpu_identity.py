@@ -1,5 +1,6 @@
 """A GPU keeps its holder, index, vendor and type while the host's CDI specs change."""
 
+import errno
 import json
 import os
 from pathlib import Path
@@ -9,6 +10,7 @@ import pytest
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec
+from node.host.device_watch import DeviceWatch
 from node.host.devices import gpu_facts
 from node.host.devices.cdi import Device, read_kinds
 from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, describe_instances, usable
@@ -205,3 +207,54 @@ def test_driver_provides_uuid_index_and_default_type(host: Host, model: str, exp
     (gpu,) = host.read(host.device("nvidia5"))["gpu"]
     assert (gpu.uuid, gpu.index, gpu.vendor, gpu.type) == ("GPU-e3f8", 0, "nvidia", expected)
     assert amounts({}, host.read(f"big:{host.device('nvidia5')}")) == {"gpu": 1, "gpu/big": 1}
+
+
+@pytest.fixture
+def amd(host: Host) -> Path:
+    """The directory in /sys of an AMD GPU."""
+    directory = host.root / "0000:c1:00.0"
+    (directory / "power").mkdir(parents=True)
+    attributes = {"vendor": "0x1002", "unique_id": "ab12", "product_name": "AMD Instinct MI300X"}
+    for name, value in (attributes | {"mem_info_vram_total": 192 << 30, "power/runtime_status": "active"}).items():
+        (directory / name).write_text(f"{value}\n")
+    (host.root / "drm/renderD128").mkdir(parents=True)
+    (host.root / "drm/renderD128/device").symlink_to(directory)
+    return directory
+
+
+async def test_amd_gpu_fails_when_its_driver_drops_it(host: Host, amd: Path) -> None:
+    watch = DeviceWatch({"gpu": host.device("renderD128")}, find=False, directories=[])
+
+    async def facts() -> tuple[object, ...]:
+        await watch.start()
+        (gpu,) = watch.described["gpu"]
+        assert (gpu.uuid, gpu.type, gpu.memory_bytes, gpu.bus) == ("GPU-ab12", "mi300x", 192 << 30, amd.name)
+        return gpu.withdrawal_reason, gpu.has_failed
+
+    assert await facts() == await facts() == ("", False)
+    (amd / "unique_id").unlink()  # It cannot be read during a reset.
+    assert await facts() == ("", False)
+    amd.rename(host.root / "gone")
+    assert await facts() == await facts() == ("the driver does not list it", True)
+    (host.root / "gone").rename(amd)
+    assert await facts() == ("", False)
+
+
+@pytest.mark.parametrize(
+    ("status", "error", "is_offered"),
+    [("active", errno.EBUSY, False), ("active", errno.EPERM, False), ("suspended", errno.EBUSY, True),
+     ("active", errno.EOPNOTSUPP, True)],
+)  # fmt: skip
+def test_amd_gpu_is_withdrawn_during_a_reset(
+    host: Host, amd: Path, monkeypatch: pytest.MonkeyPatch, status: str, error: int, is_offered: bool
+) -> None:
+    read_bytes = Path.read_bytes
+
+    def refuse_sensor(path: Path) -> bytes:
+        if path.name == "gpu_busy_percent":
+            raise OSError(error, os.strerror(error))
+        return read_bytes(path)
+
+    (amd / "power/runtime_status").write_text(status)
+    monkeypatch.setattr(Path, "read_bytes", refuse_sensor)
+    assert bool(host.read(host.device("renderD128"))) == is_offered

@@ -69,6 +69,7 @@ def test_job_waits_for_a_withdrawn_gpu(shell: Shell, gpus: Gpus) -> None:
     gpus.set(1, utilization_percent=93, power_milliwatts=410_000)
     shell.advance(40)
     assert "1 gpu withdrawn" in shell.output("fofoca node ls")
+    assert "n1 has withdrawn a GPU" in shell.run("fofoca cluster").out
     rows = [" ".join(line.split()) for line in shell.output("fofoca node show n1").splitlines()]
     assert rows[-2:] == [f"0 h200 withdrawn 140G {LOST}", "1 h200 free 93% 140G 410 W"]
     job = int(shell.login("ana").output("sbatch --parsable --gres=gpu:h200:2 --wrap true"))
@@ -93,3 +94,78 @@ def test_fault_of_a_program_is_an_event_and_withdraws_nothing(shell: Shell, gpus
     assert "Xid 63" not in events
     assert "gpu 1 of n1 reported Xid 63" in shell.output("fofoca events --kind device")
     assert "withdrawn" not in shell.output("fofoca node ls")
+
+
+def states(shell: Shell) -> list[str]:
+    return [gpu["state"] for gpu in shell.api().list_node_gpus("n1").json()]
+
+
+@with_shell
+def test_cordoned_gpu_keeps_its_task_and_gets_no_new_one(shell: Shell, gpus: Gpus) -> None:
+    running = start_task(shell, gpus)
+    other = shell.at("n2")
+    other.output("fofoca node cordon n1 --gpu 0 --reason 'noisy fan'")
+    waiting = shell.submit("--image", "busybox", "--gpus", "2", "--", "serve")
+    shell.advance(30)
+    assert (states(shell), [run.attempt for run in shell.running(running)]) == (["cordoned", "free"], [1])
+    assert "noisy fan" in other.output("fofoca node ls --wide")
+    assert "withdrawn a GPU" not in other.run("fofoca cluster").out
+    reason = "gres/gpu(IDX:0)(cordoned by admin: noisy fan)"
+    assert other.output("sinfo -Rh -o '%N %E %G'").strip() == f"n1 {reason} gpu:h200:2"
+    assert other.output("sinfo -h -n n1 -O gresused").strip() == "gpu:h200:1"
+    assert f"DrainedTRES={reason}" in other.output("scontrol show node n1")
+    shell.finish(running)
+    other.output("fofoca node uncordon n1")
+    shell.advance(60)
+    assert not shell.running(waiting)
+    other.output("fofoca node uncordon n1 --gpu GPU-0")
+    shell.wait_for_task(waiting, "running")
+    assert other.output("sinfo -Rh") == ""
+    events = shell.output("fofoca events --kind device")
+    assert "gpu 0 is withdrawn: cordoned by admin: noisy fan" in events
+    assert "gpu 0 is offered again" in events
+
+
+@with_shell
+def test_cordon_follows_its_gpu_through_a_restart_and_a_renumbering(shell: Shell, gpus: Gpus) -> None:
+    shell.start_cluster([gpus.host])
+    shell.output("scontrol update TresName=gres/gpu NodeName=n1 Index=0-1 Action=Drain Reason=ecc")
+    shell.output("scontrol update TresName=gres/gpu NodeName=n1 Uuid=GPU-1 Action=Resume")
+    assert states(shell) == ["cordoned", "free"]
+    shell.cluster.hosts["n1"].stop()
+    shell.advance(20)
+    gpus.set(0, uuid="GPU-1")
+    gpus.set(1, uuid="GPU-0")
+    shell.start_hosts("n1")
+    assert states(shell) == ["free", "cordoned"]
+
+
+@pytest.mark.parametrize(
+    ("user", "command", "error"),
+    [
+        ("root", "fofoca node cordon n1 --gpu 0,2", "Node n1 has no GPU '2'. Use a UUID or one of the numbers 0, 1."),
+        ("root", "fofoca node cordon n1 --gpu ''", "Node n1 has no GPU ''."),
+        ("root", "fofoca node cordon n2 --gpu 0", "It lists no GPU devices."),
+        ("root", "scontrol update TresName=cpu NodeName=n1 Index=0 Action=Drain", "Use TresName=gres/gpu"),
+        ("root", "scontrol update TresName=gres/gpu NodeName=n1 Action=Drain", "either Index= or Uuid="),
+        ("ana", "fofoca node cordon n1 --gpu 0", "operator"),
+    ],
+)
+@with_shell
+def test_rejected_cordon_changes_nothing(shell: Shell, gpus: Gpus, user: str, command: str, error: str) -> None:
+    shell.start_cluster([gpus.host, HostSpec()])
+    result = (shell if user == "root" else shell.login(user)).run(command)
+    assert (result.code != 0, error in result.err) == (True, True), result.err
+    shell.advance(10)
+    assert shell.output("sinfo -Rh") == ""
+
+
+@with_shell
+def test_gpu_of_an_unreachable_node_cannot_be_cordoned(shell: Shell, gpus: Gpus) -> None:
+    shell.start_cluster([HostSpec(), gpus.host])
+    shell.cluster.hosts["n2"].stop()
+    shell.advance(20)
+    assert "n2" in shell.run("fofoca node cordon n2 --gpu 0").err
+    shell.start_hosts("n2")
+    shell.advance(30)
+    assert shell.output("sinfo -Rh") == ""

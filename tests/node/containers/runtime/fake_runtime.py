@@ -14,7 +14,7 @@ command is one of these keywords:
 
 import math
 import sys
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import get_args
@@ -404,6 +404,9 @@ class FakeRuntime:
 
     async def written_bytes(self) -> Mapping[str, int]:
         return await self.disk_usage()
+
+    def processes_by_name(self, names: Iterable[str]) -> dict[str, Iterable[int]]:
+        return {}
 
     def steps_path(self, name: str) -> Path | None:
         return None
