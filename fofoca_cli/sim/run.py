@@ -15,6 +15,7 @@ import click
 from fofoca_cli.output import print_json, print_table
 from fofoca_cli.sim.agents_policy import (
     applicable_settings,
+    note_ignored_requests,
     note_unused_nodes,
     print_validation,
     read_settings,
@@ -284,6 +285,10 @@ def _play_all(scenarios: Sequence[Scenario], findings: Findings, placements: Pla
     for index, scenario in enumerate(scenarios):
         on_start = placements[index].__setitem__ if placements and scenario.cluster else None
         scenario.note_omissions(findings)
+        if scenario.cluster is None:
+            note_ignored_requests(
+                scenario.source._replace(bad=findings), [scenario.policy], "--cluster", on_nodes=False
+            )
         with watching(scenario.policy_name, len(scenario.source.workload)) as watch:
             schedules.append(scenario.replay(watch, on_start))
         dropped |= Counter(schedules[-1].dropped.values())

@@ -48,6 +48,7 @@ TYPES_MAX = 1000
 CORES_MAX = 4096
 """The largest plausible number of cores on one node."""
 MIB = 1 << 20
+GPU_BYTES_MIN = 256 * MIB
 NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGTP]?)i?B?", re.IGNORECASE)
@@ -83,7 +84,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
             raise ValueError("models: set gpus to the total number of whole GPUs, and omit model")
         if isinstance(self.gpu_memory, dict) and not self.gpu_memory.keys() <= {self.model, *self.models}:
             raise ValueError("gpu_memory: use one size, or the names in models as keys")
-        if any(0 < size < 1 << 28 for size in self.gpu_sizes.values()):
+        if any(0 < size < GPU_BYTES_MIN for size in self.gpu_sizes.values()):
             raise ValueError("gpu_memory: the size is too small for a GPU. Add a unit, as in 80G")
 
     @property

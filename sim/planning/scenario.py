@@ -116,6 +116,11 @@ class Scenario(NamedTuple):
         return with_added_nodes(settings, self.cluster)
 
     @property
+    def default_partition(self) -> str:
+        defaults = (name for name, value in self.settings if isinstance(value, Partition) and value.default)
+        return next(defaults, "").partition("/")[2]
+
+    @property
     def _disabled_features(self) -> frozenset[str]:
         if self.drops_jobs:
             return engines.USAGE_RESETS
@@ -196,12 +201,7 @@ class Scenario(NamedTuple):
             }
             note = f"the {engine.name} ignores {engines.format_features(omitted)}"
             findings.assume(note if better is engine else f"{note} ({advice[better]} simulates more)")
-        if self.cluster is None:
-            requests = engines.request_features(self.source.workload.details) & {"job.memory_mib", "job.gpus"}
-            if requests:
-                ignored = engines.format_features(requests)
-                findings.assume(f"a pool of processors ignores {ignored}, so it may be too small; describe the nodes")
-        elif engine is not PLANNER:
+        if self.cluster is not None and engine is not PLANNER:
             offered = {"", *(model for host in self.hosts for model, _ in host.gpu_models)}
             if absent := {job.gpu_model for job in self.source.workload.details} - offered:
                 findings.assume(f"no node has the GPU models {', '.join(sorted(absent))}, so their jobs use any GPU")
@@ -216,8 +216,7 @@ class Scenario(NamedTuple):
     def ignored_demand(self) -> dict[str, str]:
         """Return a clause for each partition whose jobs request something that the replay ignores."""
         has_devices = self.cluster is not None and self.engine is not PLANNER
-        partitions = {name.partition("/")[2]: value for name, value in self.settings if isinstance(value, Partition)}
-        default = next((name for name, partition in partitions.items() if partition.default), "")
+        default = self.default_partition
         counts = Counter[tuple[str, str]]()
         for job in self.source.workload.details:
             request = job.ignored or ("parts of GPUs" if job.gpu_milli else "")

@@ -25,7 +25,7 @@ def with_submit_rule(scenario: Scenario, rule: SubmitRule) -> Scenario:
     cores than it has used, it runs proportionally longer.
     """
     partitions = [(name, setting) for name, setting in scenario.settings if isinstance(setting, Partition)]
-    default = next((name.partition("/")[2] for name, partition in partitions if partition.default), "")
+    default = scenario.default_partition
     unrecorded = "names or images" if scenario.source.knows_memory else "names, images or memory"
     scenario.source.bad.assume(f"the submission rule sees no job's {unrecorded}, because the history has none")
     original = scenario.source.workload

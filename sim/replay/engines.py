@@ -96,7 +96,7 @@ ACCOUNTING_LIMITS = frozenset(
     if feature.partition(".")[0] in _LIMITED.split() and feature.endswith(("_max", "_max_s", "_min"))
 )
 """The limits of users, accounts, associations and QOS."""
-NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups", "job.gpu_milli", "job.ignored"}
+NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups", "job.gpu_milli", "job.gpu_memory_mib", "job.ignored"}
 """A trace records neither Unix groups nor how a job reacts to a signal."""
 WITHOUT_EFFECT = (
     # A trace records the final request of each job, so defaults do not matter.

@@ -63,6 +63,8 @@ class Details(NamedTuple):
     """Whether the job is carried and was still pending. A larger cluster would have run it before the trace."""
     gpu_milli: int = 0
     """The thousandths of its one GPU that the job requests, or 0 for whole GPUs."""
+    gpu_memory_mib: int = 0
+    """The size of that part, if the job requests it by memory. `gpu_milli` applies where a GPU's size is unknown."""
     ignored: str = ""
     """A request that no replay can honour, such as `gres/mps`."""
 

@@ -77,6 +77,15 @@ def mapping_of(head: Sequence[str], base: Mapping) -> Mapping:
         base = replace(
             base, eligible=TraceColumn("eligible_unix_s", unit="s"), earlier_runs=TraceColumn("earlier_runs")
         )
+    if has_columns(head, ("gpu_utilization", "gpu_part")):
+        base = replace(
+            base,
+            gpu_model=TraceColumn("gpu_type"),
+            gpu_part=TraceColumn("gpu_part"),
+            gpu_part_memory=TraceColumn("gpu_part_bytes", unit="bytes"),
+            gpu_used=TraceColumn("gpu_utilization", unit="fraction"),
+            gpu_memory_used=TraceColumn("gpu_memory_peak_bytes", unit="bytes"),
+        )
     base = replace(base, cpu_used=TASKS.cpu_used, memory_used=TASKS.memory_used, tasks=TraceColumn("gang"))
     return replace(base, qos=qos, partition=partition, nodes=TraceColumn("nodes"), memory=memory, gpus=gpus, cpu=cpu)
 

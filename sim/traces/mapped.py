@@ -5,7 +5,7 @@ A time of 2^63 - 1 means "after the end of the trace", as in Google's trace.
 
 import re
 from collections.abc import Callable, Hashable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from itertools import chain
 from math import ceil, inf, isfinite
@@ -180,6 +180,8 @@ class _FieldReaders:
         self.cpu = reader_for("cpu")
         self.memory = reader_for("memory")
         self.gpus = reader_for("gpus")
+        self.gpu_part, self.gpu_part_memory = map(reader_for, ("gpu_part", "gpu_part_memory"))
+        self.gpu_used, self.gpu_memory_used = map(reader_for, ("gpu_used", "gpu_memory_used"))
         self.cpu_used = reader_for("cpu_used")
         self.memory_used = reader_for("memory_used")
         usage_columns = {"cpu_used": mapping.cpu_used, "memory_used": mapping.memory_used}
@@ -196,8 +198,8 @@ class _FieldReaders:
         self.tasks = reader_for("tasks")
         self.user = columns_by_name[str(mapping.user.column)] if mapping.user else None
         self.earlier_runs = columns_by_name[str(mapping.earlier_runs.column)] if mapping.earlier_runs else None
-        groups = mapping.account, mapping.partition, mapping.qos
-        self.account, self.partition, self.qos = (
+        groups = mapping.account, mapping.partition, mapping.qos, mapping.gpu_model
+        self.account, self.partition, self.qos, self.gpu_model = (
             columns_by_name[str(group.column)] if group else -1 for group in groups
         )
         self.id = [columns_by_name[str(column)] for column in mapping.id]
@@ -458,6 +460,13 @@ JOB_IDS = frozenset(("job", "jobid", "jobidraw", "jobnumber", "id"))
 """Normalized names of job ID columns. If a file has such a column, identical rows count as one job."""
 
 
+def _measurement(read: Reader | None, row: Row) -> float | None:
+    """Return a value that may be unknown. A replay works without it."""
+    with suppress(ValueError):
+        return value if read and 0 <= (value := read(row)) <= AMOUNT_MAX else None
+    return None
+
+
 class _JobParser:
     def __init__(self, values: _FieldReaders, mapping: Mapping, names: Sequence[str]) -> None:
         assert values.submit is not None
@@ -533,6 +542,11 @@ class _JobParser:
         held_s = max(0.0, min(ready_s, start_s) - submit_s)
         details = self._details(row, need)
         usage = self._usage(row, job, details) if values.cpu_used or values.memory_used else UNMEASURED
+        if details is not None and details.gpus and (values.gpu_used or values.gpu_memory_used):
+            gpu, peak_mib = (_measurement(read, row) for read in (values.gpu_used, values.gpu_memory_used))
+            if gpu is not None and gpu > 1:
+                raise ValueError(f"gpu_used: {gpu:g} is more than a whole GPU; check the unit, which can be percent")
+            usage = usage._replace(gpu=gpu, gpu_memory_mib=peak_mib)
         return JobRow(job, self._key(row, submit_s, start_s), began_s, estimated, details, held_s, usage)
 
     def _usage(self, row: Row, job: Job, details: Details | None) -> JobUsage:
@@ -567,8 +581,8 @@ class _JobParser:
         values = self._values
         if values.user is None and not (values.memory or values.gpus or values.nodes or values.partition >= 0):
             return None
-        groups = values.account, values.partition, values.qos
-        account, partition, qos = (row[index].strip() if index >= 0 else "" for index in groups)
+        groups = values.account, values.partition, values.qos, values.gpu_model
+        account, partition, qos, model = (row[index].strip() if index >= 0 else "" for index in groups)
         amounts = (0.0 if read is None else read(row) for read in (values.memory, values.gpus, values.nodes))
         memory_mib, gpus, nodes = (amount if 0 < amount <= AMOUNT_MAX else 0 for amount in amounts)
         cpu_milli = values.cpu(row) if values.cpu and nodes <= 1 else 0
@@ -577,7 +591,12 @@ class _JobParser:
         details = Details(
             user, account, partition, ceil(memory_mib), 0, ceil(nodes), cpu_milli=exact_cpu_milli, qos=qos
         )
-        return details.with_gpus(gpus)
+        part, part_mib = (_measurement(read, row) for read in (values.gpu_part, values.gpu_part_memory))
+        if part_mib and not part:
+            return details._replace(ignored="parts of GPUs of unknown size")
+        if part or gpus:
+            details = details._replace(gpu_model=model.lower(), gpu_memory_mib=ceil(part_mib or 0))
+        return details.with_gpus(part or gpus)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

@@ -119,6 +119,12 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The time from which a batch job waited only for resources."""
     earlier_runs: TraceColumn | None = None
     """The earlier attempts of a batch job, as `START/END` in Unix seconds with spaces between them."""
+    gpu_model: TraceColumn | None = None
+    gpu_part: TraceColumn | None = None
+    """The fraction of one GPU that a batch job had. Where it is not empty, it replaces `gpus`."""
+    gpu_part_memory: TraceColumn | None = None
+    gpu_used: TraceColumn | None = None
+    gpu_memory_used: TraceColumn | None = None
 
 
 UNITS: dict[str, dict[str, float]] = {
@@ -126,7 +132,9 @@ UNITS: dict[str, dict[str, float]] = {
     **dict.fromkeys(("submit", "eligible", "wait", "start", "end", "run", "estimate"), TIMES),
     "cpu": CPUS,
     "memory": MEMORIES,
-    "gpus": COUNTS,
+    **dict.fromkeys(("gpus", "gpu_part", "gpu_model"), COUNTS),
+    **dict.fromkeys(("gpu_part_memory", "gpu_memory_used"), MEMORIES),
+    "gpu_used": {"fraction": 1.0, PERCENT: 0.01},
     "cpu_used": {**CPUS, OF_REQUEST: 1.0, CORE_S: 1000.0},
     "memory_used": {**MEMORIES, OF_REQUEST: 1.0},
     "processors": COUNTS,

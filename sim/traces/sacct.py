@@ -49,7 +49,7 @@ from sim.traces.batch_trace import (
     mark_requeued,
 )
 from sim.traces.job_records import measured_mib, measured_s
-from sim.traces.steps import Step, usage_with_steps
+from sim.traces.steps import Step, usage_with_steps, with_gpu_usage
 from sim.values import DIGITS_MAX, MISSING_TIMES, NO_ZONE, QUOTED_CHARS_MAX, parse_duration_s
 
 HOUR_S = 3600
@@ -75,6 +75,7 @@ COLUMNS = {
     "nodes": ("allocnodes", "nnodes"),
     "qos": ("qos",),
 }
+TRES_USAGE = ("tresusageintot", "tresusageinmax", "tresusageinave")
 CONTEXT_COLUMNS = ("cluster", "nodelist", "state", "alloctres", "totalcpu", "usercpu", "systemcpu", "maxrss", "ntasks")
 OPTIONAL = (
     "limit", "user", "start", "account", "partition", "resources", "memory", "nodes", "eligible", "requested", "qos",
@@ -104,6 +105,7 @@ _COUNT = re.compile(r"(?:^|\bcpu=)(\d{1,9})")
 _ELEMENTS = re.compile(r"(\d{1,9})(?:-(\d{1,9})(?::([1-9]\d{0,8}))?)?")
 _NODES = re.compile(r"(?:^|,)node=(\d{1,9})(?:,|$)")
 _GPUS = re.compile(r"(?:^|,)gres/gpu(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
+_GPU_USAGE = re.compile(r"gres/(gpuutil|gpumem)=(\d{1,18}(?:\.\d+)?[KMGTP]?)(?=,|$)")
 _LICENCES = re.compile(r"(?:^|,)license/([\w.-]+)(?:@[\w.-]+)?=(\d{1,9})(?=,|$)")
 _SHARDS = re.compile(r"(?:^|,)gres/shard(?::([\w.-]+))?=(\d{1,9})(?=,|$)")
 _OTHER_TRES = re.compile(r"(?:^|,)((?:gres/(?!(?:gpu|gpumem|gpuutil|shard)[:=])|bb/)[\w.:-]+)=(?!0(?:,|$))")
@@ -179,8 +181,24 @@ def _read_rows(
         kind = "job steps" if rows else "job steps, whose IDs contain a period"
         findings.ignore(kind, reader.steps)
     if reader.has_usage:
-        rows = list(map(reader.with_steps, rows))
+        rows = _without_false_zeros(list(map(reader.with_steps, rows)))
+        if any(row.usage.gpu for row in rows):
+            findings.assume("gres/gpuutil is read as a mean; Slurm records a task's peak, so GPUs may be idler")
     return reader, rows
+
+
+def _without_false_zeros(rows: list[TraceRow]) -> list[TraceRow]:
+    """Keep a GPU usage of 0 only if similar jobs have more. Slurm also records 0 where it cannot measure."""
+    groups: dict[tuple[str, str], list[int]] = defaultdict(list)
+    for index, row in enumerate(rows):
+        if row.details is not None and row.details.gpus:
+            groups[row.details.partition, row.details.gpu_model].append(index)
+    for members in groups.values():
+        for field in ("gpu", "gpu_memory_mib"):
+            if {getattr(rows[index].usage, field) for index in members} - {None} == {0}:
+                for index in members:
+                    rows[index] = rows[index]._replace(usage=rows[index].usage._replace(**{field: None}))
+    return rows
 
 
 @contextmanager
@@ -232,7 +250,7 @@ class _Reader:
         self._findings = findings
         self._names = table.names
         indexes = {normalize_name(name): index for index, name in enumerate(table.names)}
-        context = {name: indexes.get(name, -1) for name in CONTEXT_COLUMNS}
+        context = {name: indexes.get(name, -1) for name in (*CONTEXT_COLUMNS, *TRES_USAGE)}
         self._columns = table.columns | context
         self._cluster = cluster
         self.clusters: set[str] = set()
@@ -244,7 +262,7 @@ class _Reader:
         """By partition, the core time of all jobs, and of those that received more than twice their request."""
         self._steps: dict[str, list[Step]] = defaultdict(list)
         self._out_of_memory: set[str] = set()
-        self.has_usage = any(context[name] >= 0 for name in ("totalcpu", "usercpu", "maxrss"))
+        self.has_usage = any(context[name] >= 0 for name in ("totalcpu", "usercpu", "maxrss", *TRES_USAGE))
         self._decimal_ids = decimal_ids
         self._by_end = normalize_name(table.names[table.columns["run"]]) == "end"
         if self._by_end and table.columns["start"] < 0:
@@ -286,6 +304,8 @@ class _Reader:
             if 0 < 2 * requested_cpus < need:
                 self.rounded_s[details.partition] += need * run_s
         usage = self._usage(row, need * run_s, details.memory_mib) if self.has_usage else UNMEASURED
+        if self.has_usage and details.gpus:  # Some exports have no steps, and the sums in the job's own row.
+            usage = with_gpu_usage(usage, details, run_s, [Step(True, None, run_s, 0, 0, *self._gpu_usage(row, 1))])
         return self._rows.make(self._job_key(row), details, submit_s, start_s, run_s, limit_s, need, eligible_s, usage)
 
     def _usage(self, row: Cells, core_s: int, memory_mib: int) -> JobUsage:
@@ -300,21 +320,37 @@ class _Reader:
         """Record a step. MaxRSS is that of its largest task. Without NTasks, each CPU may have run a task."""
         job, _, name = self._cell(row, "job").partition(".")
         cpus = self._cell(row, "need") if name.isdecimal() else ""
-        tasks = _COUNT.search(self._cell(row, "ntasks") or cpus)
-        peak_mib = measured_mib(self._cell(row, "maxrss")) * (int(tasks[1]) if tasks else 1)
+        count = _COUNT.search(self._cell(row, "ntasks") or cpus)
+        tasks = int(count[1]) if count else 1
+        peak_mib = measured_mib(self._cell(row, "maxrss")) * tasks
         try:
             start_s = self._optional_time_s(row, "start")
             run_s = self._ran_s(row)
         except ValueError:  # Steps are optional, and one without times makes its job's usage partial.
             start_s, run_s = None, 0
-        step = Step(name.isdecimal(), start_s, run_s, self._node_count(row), peak_mib)
+        step = Step(name.isdecimal(), start_s, run_s, self._node_count(row), peak_mib, *self._gpu_usage(row, tasks))
         self._steps[f"{job} {self._cell(row, 'cluster')}"].append(step)
+
+    def _gpu_usage(self, row: Cells, tasks: int) -> tuple[float | None, float | None]:
+        """Return a step's GPU percent and MiB. The highest figure counts, because a total can be the last sample."""
+        has_total = self._columns[TRES_USAGE[0]] >= 0
+        highest: dict[str, float] = {}
+        for column in TRES_USAGE:
+            for name, text in _GPU_USAGE.findall(self._cell(row, column)):
+                amount = measured_mib(text) * (2**20 if name == "gpuutil" else 1) * (1 if has_total else tasks)
+                highest[name] = max(amount, highest.get(name, 0.0))
+        return highest.get("gpuutil"), highest.get("gpumem")
 
     def with_steps(self, row: TraceRow) -> TraceRow:
         assert isinstance(row.key, tuple)
         assert row.details is not None
         key = row.key[0]
-        usage = usage_with_steps(row.usage, row.details, row.job.run_s, self._steps.get(key, ()))
+        steps = self._steps.get(key, ())
+        usage = usage_with_steps(row.usage, row.details, row.job.run_s, steps)
+        if row.details.gpus:  # A requeued job has the steps of all its runs.
+            start_s = row.start_s
+            own = [s for s in steps if not (s.start_s and start_s) or 0 <= s.start_s - start_s < row.job.run_s]
+            usage = with_gpu_usage(usage, row.details, row.job.run_s, own)
         if key in self._out_of_memory:  # Slurm samples the memory, so it misses the peak that killed the job.
             usage = usage._replace(memory=max(1.0, usage.memory or 0.0))
         return row if usage is row.usage else row._replace(usage=usage)

@@ -18,6 +18,9 @@ class Step(NamedTuple):
     run_s: int
     nodes: int
     peak_mib: float
+    gpu_percent: float | None = None
+    gpu_mib: float | None = None
+    """Both GPU figures are sums over the step's tasks and GPUs."""
 
 
 def usage_with_steps(usage: JobUsage, details: Details, run_s: float, steps: Sequence[Step]) -> JobUsage:
@@ -30,10 +33,22 @@ def usage_with_steps(usage: JobUsage, details: Details, run_s: float, steps: Seq
     srun_node_s = sum((step.nodes or nodes) * step.run_s for step in steps if step.is_srun)
     if steps and not srun_node_s:  # Only the first node was measured, and the others probably did the same work.
         cpu, memory = (share and max(share, min(1.0, share * nodes)) for share in (usage.cpu, usage.memory))
-        usage = JobUsage(cpu, memory)
+        usage = usage._replace(cpu=cpu, memory=memory)
     misses_nodes = nodes > 1 and srun_node_s < COVERAGE_MIN * nodes * run_s
     may_overlap = len(measured) > 1 and any(step.start_s is None for step in measured)
     return PartialUsage(*usage) if (misses_nodes or may_overlap) and usage != UNMEASURED else usage
+
+
+def with_gpu_usage(usage: JobUsage, details: Details, run_s: float, steps: Sequence[Step]) -> JobUsage:
+    """Add the usage per GPU that the steps have measured. Time outside the steps counts as idle."""
+    gpus = details.gpus if any(step.is_srun for step in steps) else details.gpus / max(1, details.nodes)
+    busy_s = [step.gpu_percent / 100 * (step.run_s or run_s) for step in steps if step.gpu_percent is not None]
+    peaks = [step._replace(peak_mib=step.gpu_mib) for step in steps if step.gpu_mib is not None]
+    if busy_s and gpus:
+        usage = usage._replace(gpu=min(1.0, sum(busy_s) / run_s / gpus))
+    if peaks and gpus:
+        usage = usage._replace(gpu_memory_mib=_simultaneous_peak_mib(peaks) / gpus)
+    return usage
 
 
 def _simultaneous_peak_mib(steps: Sequence[Step]) -> float:

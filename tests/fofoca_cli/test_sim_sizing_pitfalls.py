@@ -30,6 +30,7 @@ def test_ignored_memory_is_reported(fofoca: Fofoca) -> None:
     assert "ignores the jobs' memory" in pooled.err
     assert "ignores the jobs' memory" not in placed.err
     assert "ignores the jobs' memory" in fofoca(*SWEEP, "--policy", "easy", "--cluster", "c.toml").err
+    assert "ignores the jobs' memory" in fofoca("sim", "run", "jobs.txt", "--processors", "64").err
 
 
 def test_size_is_found_between_wait_and_utilisation_targets(fofoca: Fofoca) -> None:

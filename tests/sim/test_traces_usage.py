@@ -42,29 +42,29 @@ HISTORIES = {
 }
 
 
-def usage_in(text: str, directory: Path) -> list[tuple[float | None, float | None]]:
+def usage_in(text: str, directory: Path) -> list[JobUsage]:
     path = directory / "history"
     path.write_text(text + "\n")
-    return [(usage.cpu, usage.memory) for usage in read_batch(path, strict=True).workload.usage]
+    return read_batch(path, strict=True).workload.usage
 
 
 @pytest.mark.parametrize("name", HISTORIES)
 def test_usage_is_read_as_fractions_of_the_request(name: str, tmp_path: Path) -> None:
-    assert usage_in(HISTORIES[name], tmp_path) == [(0.25, 0.5)]
+    assert usage_in(HISTORIES[name], tmp_path) == [JobUsage(0.25, 0.5)]
 
 
 def test_cpu_time_is_read_from_sacct_json_and_survives_an_export_to_swf(tmp_path: Path) -> None:
     job = history_formats.json_job(RUN)
     job["time"]["total"] = {"seconds": 100, "microseconds": 0}
-    assert usage_in(json.dumps({"jobs": [job]}), tmp_path) == [(0.25, None)]
+    assert usage_in(json.dumps({"jobs": [job]}), tmp_path) == [JobUsage(0.25, None)]
     with (tmp_path / "jobs.swf").open("w") as out:
         write_swf(out, read_batch(tmp_path / "history").workload, 4, [0])
-    assert read_batch(tmp_path / "jobs.swf").workload.usage == [JobUsage(0.25)]
+    assert read_batch(tmp_path / "jobs.swf").workload.usage == [JobUsage(0.25, None)]
 
 
 @pytest.mark.parametrize("cpu_time", ["00:00:00", "", "INVALID", "-1"])
 def test_job_with_zero_or_invalid_cpu_time_counts_as_unmeasured(cpu_time: str, tmp_path: Path) -> None:
-    assert usage_in(SACCT.replace("01:40.000", cpu_time), tmp_path) == [(None, 0.5)]
+    assert usage_in(SACCT.replace("01:40.000", cpu_time), tmp_path) == [JobUsage(None, 0.5)]
 
 
 def steps_usage(directory: Path, nodes: int, *steps: tuple[str, int, int, int], state: str = "COMPLETED") -> JobUsage:
