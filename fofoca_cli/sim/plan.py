@@ -116,9 +116,8 @@ def plan(
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
     TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The plan
-    uses the latest 26 weeks, and offers purchases with a 50%, 80% and 90% chance of meeting the targets. The exit code
-    is 2 if no purchase meets the targets in a replay of the history. Scripts should also check `verdict` in the JSON
-    output, which is cannot_tell if the inputs do not explain the recorded waits.
+    uses the latest 26 weeks, and offers purchases with a 50%, 80% and 90% chance of meeting the targets. A target must
+    hold in each partition and for each GPU model. The exit code is 2 if no purchase can be recommended.
 
     \b
     fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
@@ -160,22 +159,10 @@ def plan(
     findings.append(_check_offers(request))
     print_findings(*findings, rows="jobs")
     result = _plan_with_progress(inputs, request, rate)
-    result = result._replace(caveats=[*(gap.reason for gap in inputs.gaps), *result.caveats])
     _write_results(result, name, findings, report, as_json)
-    _require_feasible(result)
+    result.decision.require_answer()
     if as_json:
         _print_cautions(result)
-
-
-def _require_feasible(result: PurchasePlan) -> None:
-    if result.lost.is_material:
-        remedy = "Plan again with a milder change, or add the partition or node type that these jobs need."
-        raise CommandError(" ".join([*result.lost.sentences(), remedy]))
-    if not result.is_feasible:
-        remedy = (
-            "Raise --budget" if result.request.budget is not None else "Change the settings, offer other node types"
-        )
-        raise CommandError(f"No purchase was found that meets the targets. {remedy}, or relax a target.")
 
 
 def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
@@ -186,7 +173,13 @@ def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[fl
             show(f"{bar(shares[-1], BAR_WIDTH)} {shares[-1]:3.0%} {text}")
 
         return plan_purchase(
-            inputs.scenario, request, rate, show_step, on_share=shares.append, proposed=inputs.proposed
+            inputs.scenario,
+            request,
+            rate,
+            show_step,
+            on_share=shares.append,
+            proposed=inputs.proposed,
+            gaps=inputs.gaps,
         )
 
 
@@ -213,7 +206,6 @@ def _write_results(
             {
                 **result.document(),
                 **metadata,
-                "caveats": result.caveats,
                 "assumed": [*result.assumptions, *metadata["assumed"]],
             }
         )
@@ -226,7 +218,7 @@ def _print_cautions(result: PurchasePlan) -> None:
     _, first_section = summary(result)[0]
     for number, line in enumerate(first_section.splitlines()):
         if line.startswith("Caution: ") or (
-            number == 0 and (result.caveats or result.basis.pinned_services or not result.meets_targets)
+            number == 0 and (result.decision.sentences != result.decision.answer or not result.meets_targets)
         ):
             print_warning(as_advice(line.removeprefix("Caution: ")))
 

@@ -3,12 +3,14 @@
 A replay starts empty and ends with its trace, so it cannot show that a queue would grow without bound. The load can.
 """
 
+from collections import defaultdict
 from collections.abc import Mapping
 from itertools import pairwise
 from typing import NamedTuple
 
 from sim.planning.scenario import Scenario, partition_members
 from sim.replay.contention import overcommits_cpu
+from sim.replay.job_shapes import Host
 from sim.replay.jobs import AGENTS
 from sim.replay.outages import downtime_s
 from sim.replay.workload import DAY_S, Workload
@@ -36,6 +38,16 @@ class Load(NamedTuple):
     share: float
     has_risen: bool = False
     """Whether the history's last period clearly exceeds its average, or is overloaded although the average is not."""
+    model: str = ""
+    """The GPU model or MIG profile, or "" for all whole GPUs."""
+
+    @property
+    def key(self) -> tuple[str, str, str, str]:
+        return self.kind, self.partition, self.resource, self.model
+
+    @property
+    def label(self) -> str:
+        return f"{self.model} {RESOURCE_LABELS[self.resource]}".lstrip()
 
 
 def covered_s(work: Workload) -> float:
@@ -57,14 +69,16 @@ class Demand:
     """
 
     def __init__(self, scenario: Scenario, last_period_s: float) -> None:
+        assert scenario.cluster is not None
         work = scenario.source.workload
         span_s = covered_s(work)
-        self._rates: dict[tuple[str, str], list[list[float]]] = {}
-        """The mean amounts of each resource in the whole history and in its last period."""
+        self._rates: dict[tuple[str, str, str, str], list[float]] = defaultdict(lambda: [0.0, 0.0])
+        """The mean amount in the whole history and in its last period, by partition, account, resource and model."""
         resolver = scenario.resolver() if scenario.policy == AGENTS else None
         if span_s < DAY_S:
             return
         self._period_s = work.submit_s[0], work.submit_s[0] + span_s
+        has_models = len({model for kind in scenario.cluster.types for model in (*kind.gpu_counts, *kind.slices)}) > 1
         cpu_factor = 1.0
         if overcommits_cpu(scenario.config):  # The physical cores can run out before the permitted ones.
             used = (cpu_use(work) or 1.0) * scenario.config.cpu_ratio_permille / 1000
@@ -74,18 +88,20 @@ class Demand:
             if details.backlog:  # It is the demand of an earlier period.
                 continue
             partition = ""
+            amounts = {(CPU, ""): cpu_factor * (details.cpu_milli / 1000 or work.needs[job])}
             if resolver is not None:
                 resolved = resolver.resolve(0.0, work.needs[job], work.estimate_s[job], details)
                 if isinstance(resolved, str):
                     continue
                 partition = resolved.spec.queueing.partition
-            cores = cpu_factor * (details.cpu_milli / 1000 or work.needs[job])
-            amounts = (cores, 0, 0) if resolver is None else (cores, details.memory_mib, details.gpus)
-            whole, last = self._rates.setdefault((partition, details.account), [[0.0] * 3, [0.0] * 3])
-            for index, amount in enumerate(amounts):
-                whole[index] += amount * run_s / span_s
+                amounts[MEMORY, ""] = details.memory_mib
+                for model in resolver.shapes.gpu_pools(details)[: None if has_models else 1]:
+                    amounts[GPUS, model] = details.gpu_amount
+            for (resource, model), amount in amounts.items():
+                rates = self._rates[partition, details.account, resource, model]
+                rates[0] += amount * run_s / span_s
                 if work.submit_s[job] >= last_period_s:
-                    last[index] += amount * run_s / (work.submit_s[0] + span_s - last_period_s)
+                    rates[1] += amount * run_s / (work.submit_s[0] + span_s - last_period_s)
 
     def loads(self, scenario: Scenario, growth: Mapping[str, float]) -> list[Load]:
         """Return the loads on the scenario's nodes after the growth.
@@ -102,33 +118,27 @@ class Demand:
             for index, name in enumerate(hosts):
                 speeds[name] *= 1 - down_s.get(index, 0.0) / (self._period_s[1] - self._period_s[0])
         members = {name: set(nodes) for name, nodes in partition_members(scenario).items()}
-        used = sorted({partition for partition, _ in self._rates if partition in members})
+        used = sorted({partition for partition, *_ in self._rates if partition in members})
         loads = []
         is_one_pool = len(used) == 1 and len(members[used[0]]) >= len(hosts)
         partitions = used if is_one_pool else ["", *used]
         for partition in partitions:
             nodes = members.get(partition, set(hosts))
-            included_partitions = set()
-            for name, _ in self._rates:
-                its_nodes = members.get(name, set(hosts))
-                if not partition or (its_nodes and its_nodes <= nodes):
-                    included_partitions.add(name)
-            sizes = [(hosts[name], speeds[name]) for name in nodes]
-            capacities = (
-                sum(host.processors * speed for host, speed in sizes),
-                sum(host.memory_mib * speed for host, speed in sizes),
-                sum(host.gpus * speed for host, speed in sizes),
-            )
-            demands = [
-                (whole, last, growth_factor(growth, account, 1.0))
-                for (name, account), (whole, last) in self._rates.items()
-                if name in included_partitions
-            ]
-            for index, (resource, capacity) in enumerate(zip(RESOURCES, capacities, strict=True)):
-                mean = sum(whole[index] * factor for whole, _, factor in demands)
-                recent = sum(last[index] * factor for _, last, factor in demands)
+            demands: dict[tuple[str, str], list[float]] = defaultdict(lambda: [0.0, 0.0])
+            included = {name for name in used if members[name] and members[name] <= nodes}
+            for (name, account, resource, model), (whole, last) in self._rates.items():
+                if name in included or not partition or (name not in members and len(nodes) == len(hosts)):
+                    demands[resource, model][0] += whole * growth_factor(growth, account, 1.0)
+                    demands[resource, model][1] += last * growth_factor(growth, account, 1.0)
+            for resource, model in sorted(demands, key=lambda key: (RESOURCES.index(key[0]), key)):
+                mean, recent = demands[resource, model]
+                capacity = sum(_capacity(hosts[name], resource, model) * speeds[name] for name in nodes)
                 if mean and capacity:
                     has_risen = recent > RISEN_FACTOR * mean or recent >= capacity > mean
                     load = round(max(mean, recent) / capacity, 9)  # Rounding errors must not hide a load of 100%.
-                    loads.append(Load(BATCH, partition, resource, load, has_risen))
+                    loads.append(Load(BATCH, partition, resource, load, has_risen, model))
         return loads
+
+
+def _capacity(host: Host, resource: str, model: str) -> int:
+    return host.gpu_count(model) if resource == GPUS else host.processors if resource == CPU else host.memory_mib

@@ -9,11 +9,11 @@ from typing import Any, NamedTuple
 from scheduler.model.formatting import pluralize
 from sim.errors import SimulationError
 from sim.planning.compare import HARMS, Change, ClusterComparison
-from sim.planning.loads import RESOURCE_LABELS, Demand
+from sim.planning.loads import Demand
 from sim.planning.scenario import Scenario
 from sim.replay.contention import changes_ratios
 from sim.replay.engines import FOFOCA_QUEUE, PLANNER
-from sim.replay.workload import PartialUsage
+from sim.replay.workload import PartialUsage, Workload
 from sim.results.groups import ALL_JOBS, Group, groups_of
 from sim.results.lost_work import EXPORT_USAGE, HARM_MAX, OVER_LIMIT, LostWork, work_share
 from sim.results.measures import format_wait, mean
@@ -42,6 +42,9 @@ REMEDIES = {
     "offers": "Offer a node type that can run those jobs, or check the partition's limits.",
     "node_size": "Give the node type the cores and memory of today's nodes, and express its advantage with speed=.",
     "history": "Export a longer history, or lower --confidence.",
+    "budget": "Raise --budget, or relax a target.",
+    "other_offers": "Change the settings, offer other node types, or relax a target.",
+    "requests": "Remove the rows of those jobs from the history, and the nodes that only they use from the cluster.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
     "nodes": "Describe the nodes with --node-type or --cluster, and use --policy fofoca.",
     "simulated_changes": "Leave out the changes that cannot be simulated.",
@@ -59,7 +62,6 @@ class Doubt(NamedTuple):
     missing: Sequence[str]
     finding: str = ""
     """A headline for a plan, if the evidence points to one cause."""
-    prevents_answer: bool = True
 
 
 class Verdict(NamedTuple):
@@ -101,16 +103,16 @@ class Verdict(NamedTuple):
     @property
     def sentences(self) -> list[str]:
         forecast = [] if self.doubts else [*self.groups, *self.finish]
-        return [*self.warnings, *forecast, *(() if self.is_blocked else self.answer), *self.caveats, *self.remedies]
+        return [*self.warnings, *forecast, *(() if self.is_blocked else self.answer), *self.remedies, *self.caveats]
 
     @property
     def text(self) -> str:
         return " ".join(self.sentences)
 
-    def document(self) -> dict[str, Any]:
+    def document(self, waived: Sequence[Doubt] = ()) -> dict[str, Any]:
         doubts, objections = (
             [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in field]
-            for field in (self.doubts, self.objections)
+            for field in ([*self.doubts, *waived], self.objections)
         )
         return {"verdict": self.name, "headline": self.text, "doubts": doubts, "objections": objections}
 
@@ -179,10 +181,16 @@ def _scope(group: Group) -> str:
 
 
 def ignored_demand(scenario: Scenario, not_run: Mapping[int, str] = {}) -> list[Doubt]:
-    """Return a doubt if the replay omits the GPUs, or much of a group. `not_run` has the reason for each such job."""
-    work = scenario.source.workload
-    if (scenario.cluster is None or scenario.engine is PLANNER) and any(details.gpus for details in work.details):
-        return [Doubt("The result is unreliable, because the replay ignores the jobs' GPUs.", ["nodes"])]
+    """Return a doubt for each partition with requests that the replay ignores, or for jobs that it cannot run."""
+    remedy = "requests" if scenario.cluster and scenario.engine is not PLANNER else "nodes"
+    return [
+        Doubt(f"The result is unreliable{_scope(Group(partition))}, because {clause}.", [remedy])
+        for partition, clause in scenario.ignored_demand().items()
+    ] or omitted_jobs(scenario.source.workload, not_run, "cluster")
+
+
+def omitted_jobs(work: Workload, not_run: Mapping[int, str], remedy: str) -> list[Doubt]:
+    """Return a doubt if much of a group does not run, whatever the change. `not_run` has the reason for each job."""
     groups: dict[Group, Sequence[int]] = {ALL_JOBS: range(len(work)), **groups_of(work)} if not_run else {}
     for group, jobs in groups.items():
         omitted = [job for job in jobs if job in not_run]
@@ -193,7 +201,7 @@ def ignored_demand(scenario: Scenario, not_run: Mapping[int, str] = {}) -> list[
                 f"The result is unreliable{_scope(group)}, because {len(omitted):,} of the {count_jobs(len(jobs))} do "
                 f"not run even before the change ({why.removesuffix('.')}). They have {share:.0%} of the work."
             )
-            return [Doubt(reason, ["cluster"])]
+            return [Doubt(reason, [remedy])]
     return []
 
 
@@ -243,7 +251,7 @@ def describe_overload(scenario: Scenario) -> list[str]:
     if load is None or load.share <= 1:
         return []
     where = f"partition {load.partition}" if load.partition else "the cluster"
-    demand = f"jobs need {load.share:.0%} of the {RESOURCE_LABELS[load.resource]} of {where}"
+    demand = f"jobs need {load.share:.0%} of the {load.label} of {where}"
     return [f"The cluster cannot keep up, because {demand}, so waits grow for as long as this load lasts."]
 
 

@@ -180,7 +180,7 @@ def recorded_delays(scenario: Scenario) -> list[float]:
         resources = [(work.needs, sum(host.processors for host in hosts))]
         if work.details:
             resources.append(([details.memory_mib for details in work.details], sum(host.memory_mib for host in hosts)))
-            resources.append(([details.gpus for details in work.details], sum(host.gpus for host in hosts)))
+            resources.append(([details.gpu_amount for details in work.details], sum(host.gpus for host in hosts)))
         for amounts, capacity in resources:
             if capacity:
                 for job, full_s in _last_shortages(work, starts, amounts, capacity):

@@ -188,11 +188,11 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     A sample whose owner ran at their peak is no evidence of a shortage, because a limit may have held the job.
     """
     work = scenario.source.workload
-    free: dict[int, list[int]] = {}
+    free: dict[int, list[float]] = {}
     cores: dict[int, int] = {}
     for jobs, hosts in independent_groups(scenario):
         totals = [sum(getattr(host, name) for host in hosts) for name in ("processors", "memory_mib", "gpus")]
-        group_free = [total or sys.maxsize for total in totals]  # An unknown capacity is never short.
+        group_free: list[float] = [total or sys.maxsize for total in totals]  # An unknown capacity is never short.
         free |= dict.fromkeys(jobs, group_free)
         cores |= dict.fromkeys(jobs, totals[0])
     # Each event is (time, change, job). The change is 1 for a start, -1 for an exit and 0 for a sample.
@@ -207,7 +207,7 @@ def _recorded_shortages(scenario: Scenario, samples: Sequence[tuple[float, int]]
     observed = []
     for _, change, job in sorted(events):
         details = work.details_of(job)
-        amounts = work.needs[job], details.memory_mib, details.gpus
+        amounts = work.needs[job], details.memory_mib, details.gpu_amount
         owners = [f"user {details.user}"]
         if details.account:
             owners.append(f"account {details.account}")

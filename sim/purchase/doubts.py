@@ -5,7 +5,7 @@ from functools import cache
 from itertools import pairwise
 
 from sim.planning.scenario import Scenario, partition_members
-from sim.planning.verdict import Doubt
+from sim.planning.verdict import Doubt, ignored_demand, omitted_jobs, validation_doubts
 from sim.purchase.demand import unknown_jobs
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
@@ -18,7 +18,6 @@ from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR, Validation
 
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
-IMPOSSIBLE_MAX = 0.05
 ESTIMATED_MAX = 0.1
 """The share by which jobs that never started may raise the demand although no recorded wait misses the target."""
 EXCESS_MAX = 0.02
@@ -31,29 +30,23 @@ FEW_UNSERVED = 0.01
 
 
 def confidence_doubts(confidence: float, periods: int) -> Iterator[Doubt]:
-    """Yield a doubt if neither the history nor the measured errors can confirm a confidence."""
+    """Yield a caution if neither the history nor the measured errors can confirm a confidence."""
     wanted = round(1 / (1 - confidence))
     if confidence > MEASURED_CONFIDENCE and periods < wanted:
         reason = (
             f"The history is too short to confirm --confidence {confidence:.0%}. That needs {wanted} periods, and it "
             f"has {periods}. Any stated chance refers to {MEASURED_CONFIDENCE:.0%} of the future periods."
         )
-        yield Doubt(reason, ["history"], prevents_answer=False)
+        yield Doubt(reason, ["history"])
 
 
-def input_doubts(scenario: Scenario, starts_s: Sequence[float | None]) -> Iterator[Doubt]:
-    """Yield the doubts that do not depend on a target, given the start times of the plain replay."""
+def input_doubts(scenario: Scenario) -> Iterator[Doubt]:
+    """Yield the doubts that do not depend on a target."""
     work = scenario.source.workload
     unknown = unknown_jobs(scenario.source)
     if unknown > UNKNOWN_JOBS_MAX * (unknown + len(work)):
         reason = f"{unknown:,} of {unknown + len(work):,} jobs never started, and the history lacks their requests."
         yield Doubt(reason, ["job_requests"])
-    pairs = zip(work.recorded_waits_s, starts_s, strict=False)
-    impossible = sum(wait_s is not None and at_s is None for wait_s, at_s in pairs)
-    if impossible > IMPOSSIBLE_MAX * len(work):
-        yield Doubt(
-            f"{impossible:,} of the {len(work):,} jobs that ran cannot run on the described cluster.", ["cluster"]
-        )
     excess = _share_beyond_capacity(scenario) if len(work) >= RUNS_MIN else 0.0
     if excess > EXCESS_MAX:
         reason = (
@@ -161,28 +154,49 @@ def _of_jobs(work: Workload, values: Sequence[float | None], metric: WaitTarget)
     return [value for job, value in enumerate(values) if value is not None and metric.applies(work, job)]
 
 
-def unrunnable_doubts(ample: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
-    """Yield a doubt for each partition with a target in which no job can run, even with all offered node types."""
-    if ample.policy != AGENTS:
-        return
-    work = ample.source.workload
-    metric_by_partition = {target.partition: target for target in metrics if target.partition}
-    for metric in metric_by_partition.values():
-        jobs = work.select([job for job in range(len(work)) if metric.applies(work, job)])
-        if ample.with_workload(jobs).queue().refusals(jobs).total() == len(jobs):
-            yield Doubt(f"No job of partition {metric.partition} can run on an existing or offered node.", ["offers"])
+def demand_doubts(recorded: Scenario, ample: Sequence[Scenario], metrics: Sequence[WaitTarget]) -> list[Doubt]:
+    """Return a doubt if the replays must omit demand. `ample` has all offered nodes, before and after the changes."""
+    ran = recorded.source.workload
+    started = {job for job, wait_s in enumerate(ran.recorded_waits_s) if wait_s is not None}
+    impossible = {job: why for job, why in _refusals(recorded).items() if job in started} if started else {}
+    before, after = ample
+    work = before.source.workload
+    refused = {job: why for job, why in _refusals(before).items() if any(goal.applies(work, job) for goal in metrics)}
+    if refused and not _refusals(after):
+        refused = {}
+    return ignored_demand(recorded, impossible) or omitted_jobs(work, refused, "offers")
+
+
+def _refusals(scenario: Scenario) -> dict[int, str]:
+    """Return the reason for each job that the cluster rejects at its submission."""
+    work = scenario.source.workload
+    if scenario.policy != AGENTS:
+        return {}
+    resolve = scenario.resolver().resolve
+    results = (resolve(0.0, work.needs[job], work.estimate_s[job], work.details_of(job)) for job in range(len(work)))
+    return {job: result for job, result in enumerate(results) if isinstance(result, str)}
 
 
 def retirement_doubt(ample: Scenario, remaining: Scenario) -> Doubt | None:
     """Return a doubt if jobs fit only the retired nodes. `remaining` is the cluster `ample` without those nodes."""
-    if ample.policy != AGENTS:
-        return None
     work = ample.source.workload
-    stranded = remaining.queue().refusals(work).total() - ample.queue().refusals(work).total()
+    stranded = len(_refusals(remaining)) - len(_refusals(ample))
     if stranded <= 0:
         return None
     reason = f"{stranded:,} of the {len(work):,} jobs fit no remaining or offered node."
     return Doubt(reason, ["offers"], "No purchase meets the targets, because some jobs need the retired nodes.")
+
+
+def accuracy_doubts(
+    metrics: Sequence[WaitTarget], recorded_s: Sequence[float], replayed_s: Sequence[float]
+) -> list[Doubt]:
+    """Return a doubt if a group's mean wait fails the validation, and is long enough to matter for its target."""
+    groups = [
+        (metric.group, Validation(1, *means_s, 0.0, 0.0))
+        for metric, *means_s in zip(metrics, recorded_s, replayed_s, strict=True)
+        if max(means_s) > RELEVANT_SHARE * metric.target.bound
+    ]
+    return validation_doubts(Validation(0, 0.0, 0.0, 0.0, 0.0, groups=tuple(reversed(groups))))
 
 
 def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:

@@ -50,7 +50,7 @@ def can_replay(scenario: Scenario) -> bool:
 def size_of(work: Workload, job: int) -> Hashable:
     """Return the properties of a job that decide on which nodes it can run."""
     details = work.details_of(job)
-    return work.needs[job], details.partition, details.nodes, details.memory_mib, details.gpus, details.gpu_model
+    return work.needs[job], details.partition, details.nodes, details.memory_mib, details.gpu_amount, details.gpu_model
 
 
 def _sampled_jobs(work: Workload, periods: Periods) -> list[int]:

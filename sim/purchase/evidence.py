@@ -10,7 +10,7 @@ from sim.purchase.backtest import Backtest, backtest
 from sim.purchase.baseline import Baseline
 from sim.purchase.calibration import PLAIN, Calibration, WaitModel, calibrate, first_half_of
 from sim.purchase.causes import Attribution, Causes
-from sim.purchase.doubts import contradicts_inputs, input_doubts
+from sim.purchase.doubts import accuracy_doubts, contradicts_inputs, input_doubts
 from sim.purchase.draws import Draw, Measured
 from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules, infer_rules
@@ -44,6 +44,8 @@ class Evidence(NamedTuple):
     """The causes of the recorded waits, if there are any."""
     doubts: Sequence[Doubt] = ()
     not_started: int = 0
+    inaccuracy: Sequence[Doubt] = ()
+    """The failed validation of the default method, which includes the inferred rules."""
 
     @property
     def models(self) -> Sequence[WaitModel]:
@@ -86,12 +88,17 @@ def weigh_evidence(
     progress("comparing the replay with the recorded waits")
     recorded = None
     method = Method()
+    inaccuracy = []
     if validation.jobs:
-        all_periods = periods._replace(representatives=())
-        recorded = Draw(work, HiddenRules(), metrics, all_periods).measure(work.recorded_waits_s)
+        plain = Draw(work, HiddenRules(), metrics, periods._replace(representatives=()))
+        recorded = plain.measure(work.recorded_waits_s)
+        replays = [plain.measure(plain.waits_of(starts_s))]
         if not contradicts_inputs(today, validation):
-            method = _from_record(today, starts_s, recorded, metrics, periods)
-    doubts = list(input_doubts(today, starts_s))
+            method = _from_record(today, replays[0], recorded, infer_rules(today, starts_s), metrics, periods)
+            assert method.baseline is not None
+            replays.append(method.baseline.replayed)
+        inaccuracy = min((accuracy_doubts(metrics, recorded.means_s, replay.means_s) for replay in replays), key=len)
+    doubts = list(input_doubts(today))
     causes = attribution.recorded(apply_limits(work, work.submit_s, method.rules.limits))
     return Evidence(
         validation=validation,
@@ -102,25 +109,24 @@ def weigh_evidence(
         causes=causes,
         doubts=doubts,
         not_started=starts_s.count(None),
+        inaccuracy=inaccuracy,
     )
 
 
 def _from_record(
     today: Scenario,
-    starts_s: Sequence[float | None],
+    plain: Measured,
     recorded: Measured,
+    rules: HiddenRules,
     metrics: Sequence[WaitTarget],
     periods: Periods,
 ) -> Method:
-    work = today.source.workload
-    rules = infer_rules(today, starts_s)
-    draw = Draw(work, rules, metrics, periods)
-    needs_replay = any(rules) or periods.representatives
-    replayed = draw.measure(draw.replay(today, WaitModel()) if needs_replay else draw.waits_of(starts_s))
-    complete = replayed
+    draw = Draw(today.source.workload, rules, metrics, periods)
+    complete = replayed = plain
+    if any(rules) or periods.representatives:
+        complete = replayed = draw.measure(draw.replay(today, WaitModel()))
     if periods.representatives:
-        plain = Draw(work, HiddenRules(), metrics, periods._replace(representatives=()))
-        complete = plain.measure(plain.waits_of(starts_s)).represented(periods)
+        complete = plain.represented(periods)
         recorded = recorded.represented(periods)
     name = RECORDED if any(rules) or replayed != recorded else PLAIN
     return Method(WaitModel(name), rules, Baseline(recorded, replayed, draw.floor, complete))

@@ -37,6 +37,8 @@ class Trial(NamedTuple):
     baseline: Baseline | None
     seed: int = 0
     """Selects the failures."""
+    demand: Demand | None = None
+    """The demand of the jobs, if a change makes it differ from that of the plan."""
 
     def first_draws(self, count: int) -> Trial:
         return self._replace(draws=self.draws[:count])
@@ -65,7 +67,7 @@ class Forecaster:
     ) -> None:
         self.demand = Demand(ample, periods.edges_s[-1])
         self._request = request
-        self._metrics = metrics
+        self.metrics = metrics
         self._expansion = expansion
         self._ample = ample
         self._recorded = recorded
@@ -136,10 +138,10 @@ class Forecaster:
         return self._exclusions[key]
 
     def _overload(self, trial: Trial, fleet: Fleet) -> Score | None:
-        target_partitions = {metric.partition for metric in self._metrics}
+        target_partitions = {metric.partition for metric in self.metrics}
         overloads = []
         scenario, _ = self.bought(trial.future, fleet)
-        for load in self.demand.loads(scenario, trial.future.growth):
+        for load in (trial.demand or self.demand).loads(scenario, trial.future.growth):
             if self._failures:
                 between_failures_s, repair_s = self._failures
                 load = load._replace(share=load.share * (1 + repair_s / between_failures_s))
@@ -153,7 +155,7 @@ class Forecaster:
         """Return whether the record shows that the cluster kept up with such a load, as it can during a peak."""
         if trial.baseline is None or trial.baseline.recorded.falls_behind:
             return False
-        return any(served[:3] == load[:3] and served.share >= load.share for served in self._served_loads)
+        return any(served.key == load.key and served.share >= load.share for served in self._served_loads)
 
     def _outlook(self, trial: Trial, fleet: Fleet) -> Outlook:
         key = trial.name, fleet, len(trial.draws)
@@ -165,7 +167,7 @@ class Forecaster:
                 floors = list(map(trial.baseline.adjust, floors, floors))
             overloaded = self.exclusion(trial, fleet) is not None
             confidence = self._request.confidence
-            self._outlooks[key] = judge(draws, floors, self._metrics, confidence, is_overloaded=overloaded)
+            self._outlooks[key] = judge(draws, floors, self.metrics, confidence, is_overloaded=overloaded)
         return self._outlooks[key]
 
     def _replay(self, trial: Trial, fleet: Fleet, index: int) -> Measured:

@@ -90,7 +90,7 @@ def weekly_demand(work: Workload, periods: Periods, growth: Mapping[str, float],
         for job in jobs:
             details = work.details_of(job)
             cores = details.cpu_milli / 1000 or work.needs[job]
-            size = {CPU: cores, MEMORY: details.memory_mib / 1024, GPUS: details.gpus}[resource]
+            size = {CPU: cores, MEMORY: details.memory_mib / 1024, GPUS: details.gpu_amount}[resource]
             amount = 0.0 if details.carried else size * work.run_s[job] / DAY_S
             daily[day] += amount
             grown += amount * growth_factor(growth, details.account, 1.0)

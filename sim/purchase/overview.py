@@ -5,12 +5,13 @@ from math import inf
 from statistics import fmean
 from typing import NamedTuple
 
-from sim.planning.loads import RESOURCE_LABELS
+from sim.planning.loads import RESOURCE_LABELS, Load
 from sim.purchase.demand import SERVICES
 from sim.purchase.history import WeeklyDemand
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
+from sim.purchase.request import worst_waits
 from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
 from sim.purchase.wording import RESOURCE_UNITS, describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
@@ -38,13 +39,13 @@ class Table(NamedTuple):
 
 def overview(plan: PurchasePlan) -> list[Table]:
     """Return the tables that follow the recommendation."""
-    if plan.lost.is_material:
+    if plan.rules_out_change:
         return []
-    return [table for table in (_options(plan), _recorded_waits(plan)) if table is not None]
+    return [table for table in (_options(plan), _groups(plan), _recorded_waits(plan)) if table is not None]
 
 
 def appendix_tables(plan: PurchasePlan) -> list[Table]:
-    if plan.lost.is_material:
+    if plan.rules_out_change:
         return []
     return [table for table in (_loads(plan), _alternatives(plan)) if table is not None]
 
@@ -54,13 +55,13 @@ def _loads(plan: PurchasePlan) -> Table | None:
     if plan.recommendation.add and plan.verdict != CANNOT_TELL:
         columns.append("with the purchase")
     rows = []
-    for (kind, partition, resource), shares in plan.load_table.items():
+    for (kind, partition, resource, model), shares in plan.load_table.items():
         if kind == SERVICES:
             name = "services"
         else:
             name = f"partition {partition}" if partition else "all jobs"
         cells = ["no capacity" if share is None else f"{share:.0%}" for share in shares[: len(columns)]]
-        rows.append([f"{name}, {RESOURCE_LABELS[resource]}", *cells])
+        rows.append([f"{name}, {model and f'{model} '}{RESOURCE_LABELS[resource]}", *cells])
     text = "The load is the demand divided by the capacity."
     if plan.basis.jobs:
         text += " From 100%, the cluster cannot keep up."
@@ -135,12 +136,34 @@ def _day(plan: PurchasePlan, time_s: float, first_s: float) -> str:
     return f"{date.day} {date:%b}"
 
 
-def _wait(forecast: Forecast, metric: int) -> str:
+def _wait(forecast: Forecast, wait_s: float) -> str:
     if forecast.score.unrunnable:
         return f"{forecast.score.unrunnable:,} cannot run"
-    if forecast.unstable:
-        return "unbounded"
-    return format_wait(forecast.waits_s[metric])
+    return "unbounded" if forecast.unstable else format_wait(wait_s)
+
+
+def _worst(plan: PurchasePlan, forecast: Forecast) -> list[str]:
+    return [_wait(forecast, wait_s) for _, wait_s in worst_waits(plan.metrics, forecast.waits_s)]
+
+
+def _worst_labels(plan: PurchasePlan) -> list[str]:
+    prefix = "worst " if any(metric.is_implied for metric in plan.metrics) else ""
+    return [prefix + metric.label for metric in plan.metrics if not metric.is_implied]
+
+
+def _load(load: Load) -> str:
+    return f"{load.share:.0%} of {load.label}" + (f" in {load.partition}" if load.partition else "")
+
+
+def _groups(plan: PurchasePlan) -> Table | None:
+    if plan.verdict == CANNOT_TELL or not any(metric.is_implied for metric in plan.metrics):
+        return None
+    forecasts = {"today": plan.today, f"in {plural(plan.request.months, 'month')}": plan.unchanged}
+    if plan.recommendation.add:
+        forecasts["with the purchase"] = plan.recommendation.forecast
+    waits_s = zip(plan.metrics, *(forecast.waits_s for forecast in forecasts.values()), strict=True)
+    rows = [[metric.label, *map(format_wait, values_s)] for metric, *values_s in waits_s]
+    return Table("Waits by partition", "A target must hold in every row.", list(forecasts), rows)
 
 
 def _rows(plan: PurchasePlan) -> dict[str, Option]:
@@ -166,7 +189,7 @@ def _rows(plan: PurchasePlan) -> dict[str, Option]:
 
 
 def _options(plan: PurchasePlan) -> Table | None:
-    is_hopeless = not plan.is_feasible and plan.request.budget is None
+    is_hopeless = plan.decision.is_blocked and plan.request.budget is None
     if plan.verdict == CANNOT_TELL or is_hopeless or not plan.options:
         return None
     labelled = _rows(plan)
@@ -186,10 +209,10 @@ def _options(plan: PurchasePlan) -> Table | None:
     elif plan.request.targets:
         columns["simulated periods missed"] = [f"{option.risk:.0%}" for option in options]
     if plan.basis.jobs:
-        for index, metric in enumerate(plan.metrics):
-            columns[metric.label] = [_wait(purchase.forecast, index) for purchase in purchases]
+        waits = zip(*(_worst(plan, purchase.forecast) for purchase in purchases), strict=True)
+        columns |= dict(zip(_worst_labels(plan), map(list, waits), strict=True))
     if any(option.load is not None for option in options):
-        columns["load"] = ["none" if option.load is None else f"{option.load:.0%}" for option in options]
+        columns["highest load"] = ["none" if option.load is None else _load(option.load) for option in options]
     if MINIMUM in labelled:
         lines.append("The minimum meets the targets only on the history as a whole, without any margin.")
     if SPREADSHEET in plan.options:

@@ -9,7 +9,7 @@ from sim.planning.fleet_search import Fleet, with_count
 from sim.planning.loads import BATCH, Demand, Load
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario, partition_members
-from sim.planning.verdict import verdict_of
+from sim.planning.verdict import Doubt, Verdict, ratio_objections, verdict_of
 from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of, required_margin
 from sim.purchase.backtest import COVERAGE
 from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, safe_overcommit, without_limits
@@ -37,13 +37,15 @@ from sim.purchase.options import (
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import WEEK_DAYS, split
 from sim.purchase.progress import Meter, Progress
-from sim.purchase.request import PurchaseRequest
+from sim.purchase.request import AUTO, PurchaseRequest
 from sim.purchase.result import Basis, Chances, Confidence, ModelRange, Option, Purchase, PurchasePlan, Recorded
 from sim.purchase.services import is_pinned
 from sim.purchase.study import Study
+from sim.purchase.summary import conclude
 from sim.purchase.useful_offers import ample_cluster
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
+from sim.results.groups import groups_of
 from sim.results.lost_work import NO_LOSS, LostWork, cpu_use
 from sim.results.measures import percentile
 
@@ -51,6 +53,7 @@ ALL_MODELS_JOBS_MAX = 500
 RETRIES_MAX = 4
 NEGLIGIBLE_CHANCE = 0.01
 CURVE_POINTS_MAX = 500
+OVERRIDE = "To plan nevertheless, choose an assumption about the waits with --model."
 
 
 def plan_purchase(
@@ -61,15 +64,17 @@ def plan_purchase(
     *,
     on_share: Callable[[float], None] | None = None,
     proposed: Scenario | None = None,
+    gaps: Sequence[Doubt] = (),
 ) -> PurchasePlan:
     """Plan which nodes to add to the scenario's cluster.
 
     `failures` is each node's mean time between failures and mean repair time, in seconds. It applies to forecasts, but
     not to the validation. `progress` receives a description of each step. Before that, `on_share` receives the
     estimated share of the work that is done. `proposed` is the scenario with further changes, such as other settings.
-    It replaces `scenario` in the forecasts only. Raises BadValue for an invalid request.
+    It replaces `scenario` in the forecasts only, and `gaps` are the changes that it lacks. Raises BadValue for an
+    invalid request.
     """
-    return _Planner(scenario, request, failures, Meter(progress, on_share), proposed).plan()
+    return _Planner(scenario, request, failures, Meter(progress, on_share), proposed).plan(gaps)
 
 
 def estimate_need(scenario: Scenario, request: PurchaseRequest) -> Estimate | None:
@@ -117,17 +122,15 @@ class _Planner(Study):
         if self._estimate is not None:
             self._add_margin(self._estimate)
 
-    def plan(self) -> PurchasePlan:
+    def plan(self, gaps: Sequence[Doubt]) -> PurchasePlan:
         evidence = self.evidence
         source = self.today.source
         history = self.trial
         choice = self.choice
         chosen = choice.fleet or self.nothing
-        doubts = list(self.doubts)
-        if self.request.targets and self.is_reliable:
-            doubts += confidence_doubts(self.request.confidence, self.periods.parts)
-        lost, caveats = self._costs(chosen)
-        options = {} if self.is_declined or lost.is_material else self._options(chosen, choice.needed)
+        lost, decision = self._costs(chosen)
+        decision, waived = self._with_doubts(decision, gaps)
+        options = {} if decision.is_blocked else self._options(chosen, choice.needed)
         by_month = self._months(self.expected)
         causes = self._causes(history)
         alternatives: dict[str, Forecast] = {}
@@ -148,7 +151,7 @@ class _Planner(Study):
             validation=evidence.validation,
             calibration=evidence.calibration,
             backtests=evidence.backtests,
-            doubts=doubts,
+            waived=waived,
             by_month=by_month,
             today=by_month[0],
             unchanged=self.forecaster.get(self.expected, self.nothing).forecast,
@@ -157,7 +160,6 @@ class _Planner(Study):
             mean_wait_s=causes.mean_wait_s,
             causes_are_recorded=evidence.causes is not None,
             alternatives=alternatives,
-            robust_alternatives=[name for name, forecast in alternatives.items() if forecast.score.met],
             begin_unix_s=source.begin_unix_s,
             end_unix_s=source.begin_unix_s and source.begin_unix_s + source.workload.submit_s[-1],
             warnings=self._all_warnings(),
@@ -167,14 +169,15 @@ class _Planner(Study):
             recorded=self._record(),
             options=options,
             margin=self._margin,
-            chances=None if self._estimate is None or lost.is_material else self._chances(self._estimate),
+            chances=None if self._estimate is None or decision.is_blocked else self._chances(self._estimate),
             no_chance_reason=self._no_chance_reason(),
             demands=self._demands(),
-            caveats=caveats,
+            decision=decision,
             lost=lost,
             cpu_use=None if self.proposed.overcommits else cpu_use(source.workload),
             shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
+        plan = plan._replace(decision=conclude(plan))
         # This search comes last, because other results depend on the purchases that were tried.
         return plan._replace(minimum=self._minimum()) if options and self.request.targets else plan
 
@@ -275,7 +278,7 @@ class _Planner(Study):
         return {name: self._option(fleet) for name, fleet in fleets.items()}
 
     def _option(self, fleet: Fleet) -> Option:
-        load = max((load.share for load in self._loads(self.future, fleet)), default=None)
+        load = max(reversed(self._loads(self.future, fleet)), key=lambda load: load.share, default=None)
         risk = self.forecaster.get(self.trial, fleet).risk if self.has_goal else None
         higher_risk = None
         if self.is_thorough and self.request.targets:
@@ -289,21 +292,48 @@ class _Planner(Study):
 
     # --- Evidence
 
-    def _costs(self, fleet: Fleet) -> tuple[LostWork, list[str]]:
-        """Return the work that the changes lose after a purchase, and the caveats for the headline."""
+    def _costs(self, fleet: Fleet) -> tuple[LostWork, Verdict]:
+        """Return the work that the changes lose after a purchase, and the verdict on them."""
         bought, _ = self.forecaster.bought(self.future, fleet)
         if self.is_declined or not can_replay(bought) or (self.proposed is self.today and not bought.overcommits):
-            return NO_LOSS, []
-        bought = bought.with_workload(self.trial.draws[0].work)
-        comparison = compare_once(self.today, bought)
+            return NO_LOSS, Verdict()
+        work = self.trial.draws[0].work
+        bought = bought.with_workload(work)
+        after = bought.replay()
+        comparison = compare_once(self.today, bought, after=after)
         lost = comparison.lost
         # The plan has its own validation, loads and waits, which start from the record and not from one replay.
-        verdict = verdict_of(comparison)
-        caveats = [*verdict.finish, *verdict.caveats] if bought.overcommits or bought.slows_jobs else []
-        if lost.is_material and not self.forecaster.get(self.trial, fleet).forecast.score.unrunnable:
-            return lost, caveats
-        # Jobs that lack nodes already miss the targets, and the plan then names the nodes or the budget to add.
-        return lost._replace(is_material=False), list(dict.fromkeys([*lost.sentences(), *verdict.loss, *caveats]))
+        full = verdict_of(comparison)
+        verdict = (
+            Verdict(finish=full.finish, caveats=full.caveats) if bought.overcommits or bought.slows_jobs else Verdict()
+        )
+        if (
+            bought.overcommits
+        ):  # A ratio is judged on the same nodes and jobs, so that growth does not count against it.
+            plain, _ = self.forecaster.bought(future_of(self.today, self.request, self.request.months), fleet)
+            verdict = verdict._replace(
+                objections=ratio_objections(compare_once(plain.with_workload(work), bought, after=after))
+            )
+        if self.forecaster.get(self.trial, fleet).forecast.score.unrunnable:
+            # Jobs that lack nodes already miss the targets, and the plan then names the nodes or the budget to add.
+            lost = lost._replace(is_material=False)
+        return lost, verdict.forbidding(lost)
+
+    def _with_doubts(self, verdict: Verdict, gaps: Sequence[Doubt]) -> tuple[Verdict, list[Doubt]]:
+        """Return the verdict with the doubts that prevent an answer, and the other doubts."""
+        request = self.request
+        doubts = list(self.doubts)
+        is_changing = any(request.growth.values()) or request.retire or request.changes or self.failures
+        if not doubts and (is_changing or self.choice.fleet != self.nothing or self.method.baseline is None):
+            doubts += self.evidence.inaccuracy  # The record alone shows whether today's cluster serves today's load.
+        waived = []
+        if request.model != AUTO:
+            doubts, waived = [], doubts
+        elif doubts and not (self.omissions or gaps):
+            verdict = verdict._replace(caveats=[OVERRIDE])
+        if request.targets and self.is_reliable:
+            waived += confidence_doubts(request.confidence, self.periods.parts)
+        return verdict._replace(doubts=[*self.omissions, *gaps, *doubts, *verdict.doubts]), waived
 
     def _record(self) -> Recorded | None:
         if self.evidence.recorded is None:
@@ -528,6 +558,11 @@ class _Planner(Study):
         if self._older_jobs:
             older = plural(self._older_jobs, "older job")
             notes.append(f"The plan uses the latest {HISTORY_WEEKS} weeks of the history, and omits {older}.")
+        work = self.today.source.workload
+        if minor := [group.label for group in groups_of(work, with_minor=True).keys() - groups_of(work).keys()]:
+            notes.append(
+                f"A target needs more jobs to hold separately for {', '.join(sorted(minor))}, unless it names them."
+            )
         if self.periods.representatives:
             notes.append(
                 f"The forecasts replay {len(set(self.periods.representatives))} of the {self.periods.parts} periods, "

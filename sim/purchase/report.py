@@ -20,7 +20,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     (_, recommendation), *appendix = summary(plan)
     headline, *details = recommendation.splitlines()
     omits_jobs = bool(plan.basis.bad_lines or plan.basis.jobs_left_out)
-    is_warning = omits_jobs or bool(plan.caveats) or not plan.meets_targets
+    is_warning = omits_jobs or bool(plan.decision.caveats) or not plan.meets_targets
     if plan.meets_targets and plan.verdict != CANNOT_TELL:
         answer = []
         if plan.chances is not None and plan.chance is not None:
@@ -31,14 +31,14 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     details = [line for line in details if line not in answer and not line.startswith(CAUTION)]
     parts: list[Part] = [{"kind": "headline", "title": headline, "text": "\n".join(answer), "warning": is_warning}]
     parts += _section("Cautions", [line[0].upper() + line[1:] for line in cautions])
-    charts = [] if plan.lost.is_material else _cost_chart(plan)
+    charts = [] if plan.rules_out_change else _cost_chart(plan)
     if plan.demand:
         charts.append(_demand_chart(plan.demand, plan.request.months))
     if charts:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
     parts += _section("Details", details)
-    if plan.verdict != CANNOT_TELL and not plan.lost.is_material:
+    if plan.verdict != CANNOT_TELL and not plan.rules_out_change:
         parts += _order(plan)
     parts.append({"kind": "divider", "title": "Appendix"})
     parts += [_table(*table) for table in appendix_tables(plan)]

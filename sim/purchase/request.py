@@ -1,6 +1,6 @@
 """The question that a purchase plan answers: the offers, the expected growth, and the targets or the budget."""
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -10,6 +10,7 @@ from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
 from sim.purchase.growth import grow
 from sim.purchase.offers import EXAMPLE, Offer
 from sim.replay.workload import Workload
+from sim.results.groups import Group
 from sim.results.measures import format_wait, mean, percentile
 
 METRICS = {
@@ -23,10 +24,22 @@ CONFIDENCE_MAX = 0.99
 
 
 class WaitTarget(NamedTuple):
-    """An upper bound on a statistic of the waits, for one partition or, with "", for all jobs."""
+    """An upper bound on a statistic of the waits, for one partition or, with "", for each one."""
 
     partition: str
     target: Target
+    gpu: str = ""
+    is_implied: bool = False
+    """Whether the bound follows from the user's target for a larger group."""
+
+    @property
+    def group(self) -> Group:
+        return Group(self.partition, self.gpu)
+
+    def with_implied(self, groups: Iterable[Group]) -> list[WaitTarget]:
+        """Return the target, followed by the same bound for each of the groups that it covers."""
+        covered = [group for group in groups if group != self.group and self.partition in ("", group.partition)]
+        return [self, *(WaitTarget(group.partition, self.target, group.gpu, is_implied=True) for group in covered)]
 
     @property
     def text(self) -> str:
@@ -36,7 +49,7 @@ class WaitTarget(NamedTuple):
 
     @property
     def label(self) -> str:
-        scope = f" in partition {self.partition}" if self.partition else ""
+        scope = f" {'of' if self.gpu else 'in'} {self.group.label}" if any(self.group) else ""
         return METRICS[self.target.figure] + scope
 
     def is_met(self, wait_s: float) -> bool:
@@ -46,7 +59,7 @@ class WaitTarget(NamedTuple):
         return f"{self.label} below {format_wait(self.target.bound)}"
 
     def applies(self, work: Workload, job: int) -> bool:
-        return not self.partition or work.details[job].partition == self.partition
+        return not (self.partition or self.gpu) or self.group.contains(work.details[job])
 
     def measure(self, work: Workload, waits_s: Mapping[int, float]) -> float:
         """Return the statistic in seconds, given the wait of each job by its index."""
@@ -61,7 +74,18 @@ class WaitTarget(NamedTuple):
 
     @property
     def key(self) -> str:
-        return f"{self.partition}:{self.target.figure}".lstrip(":")
+        return f"{self.group.key}:{self.target.figure}".lstrip(":")
+
+
+def worst_waits(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> list[tuple[WaitTarget, float]]:
+    """Return the group that waits longest, and its wait, for each of the user's targets."""
+    worst: list[tuple[WaitTarget, float]] = []
+    for metric, wait_s in zip(metrics, waits_s, strict=True):
+        if not metric.is_implied:
+            worst.append((metric, wait_s))
+        elif wait_s > worst[-1][1]:
+            worst[-1] = metric, wait_s
+    return worst
 
 
 def parse_wait_target(text: str) -> WaitTarget:

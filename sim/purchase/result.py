@@ -5,7 +5,7 @@ from dataclasses import field
 from typing import Any, NamedTuple
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
-from sim.planning.verdict import Doubt
+from sim.planning.verdict import CANNOT_TELL, Doubt, Verdict
 from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED, Shortage
@@ -14,7 +14,7 @@ from sim.purchase.history import WeeklyDemand
 from sim.purchase.margin import MarginTable
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
-from sim.purchase.request import AUTO, PurchaseRequest, WaitTarget
+from sim.purchase.request import PurchaseRequest, WaitTarget
 from sim.results.lost_work import NO_LOSS, LostWork
 from sim.results.validation import NEGLIGIBLE_S, Validation
 
@@ -22,7 +22,6 @@ BUY = "buy"
 BUY_NOTHING = "buy_nothing"
 LOW_CONFIDENCE = "low_confidence"
 TARGETS_MISSED = "targets_missed"
-CANNOT_TELL = "cannot_tell"
 NONE = "none"
 OVERLOAD = "overload"
 BURSTS = "bursts"
@@ -44,7 +43,7 @@ class Option(NamedTuple):
     """A purchase that the report compares with the recommendation."""
 
     purchase: Purchase
-    load: float | None
+    load: Load | None
     """The highest load of any resource and partition."""
     risk: float | None
     """The share of the simulated periods that miss a target."""
@@ -143,7 +142,7 @@ class PurchasePlan(NamedTuple):
     request: PurchaseRequest
     """The request, with the partitions of each offer filled in."""
     metrics: list[WaitTarget]
-    """The targets, or the 95th percentile wait if the request has only a budget."""
+    """Each target, followed by the groups in which it must hold. A budget alone gives the 95th percentile wait."""
     recommendation: Purchase
     """The purchase that the simulation selects. Do not act on it if the verdict is CANNOT_TELL."""
     exhaustive: bool
@@ -177,7 +176,8 @@ class PurchasePlan(NamedTuple):
     needed: Purchase | None = None
     """The purchase that meets the targets, if it exceeds the budget."""
     backtests: Sequence[Backtest] = ()
-    doubts: Sequence[Doubt] = ()
+    waived: Sequence[Doubt] = ()
+    """The doubts that do not prevent an answer, mostly because the request chooses a model."""
     loads: Sequence[Sequence[Load]] = ((), (), ())
     """The loads today, in the future without a purchase, and in the future with it."""
     mean_wait_s: float = 0.0
@@ -196,12 +196,10 @@ class PurchasePlan(NamedTuple):
     """Why the measured errors do not apply to a plan that meets its targets."""
     demands: Sequence[WeeklyDemand] = ()
     """The demand for each resource, starting with the one that has the highest load without a purchase."""
-    robust_alternatives: Sequence[str] = ()
-    """The keys of `alternatives` that also meet the targets with the margin."""
     begin_unix_s: float = 0.0
     """The time from which the trace's times count, or 0 if it has no dates."""
-    caveats: Sequence[str] = ()
-    """Sentences for the headline about costs and omissions that could reverse the recommendation."""
+    decision: Verdict = Verdict()
+    """The source of the headline, the verdict and the exit code."""
     lost: LostWork = NO_LOSS
     cpu_use: float | None = None
     """The share of their requested CPU time that jobs used, if it is known and the nodes are not overcommitted."""
@@ -228,20 +226,14 @@ class PurchasePlan(NamedTuple):
         return bool(self.request.targets) or not self.basis.jobs
 
     @property
-    def is_feasible(self) -> bool:
-        """Whether the recommendation meets the targets in the replay of the history as a whole."""
-        return not self.lost.is_material and (not self.has_goal or self.recommendation.forecast.score.met)
+    def rules_out_change(self) -> bool:
+        """Whether a change loses work or is unsafe, whatever the purchase."""
+        reasons = [*self.decision.doubts, *self.decision.objections]
+        return any({"milder_change", "lower_ratio", "usage"} & set(reason.missing) for reason in reasons)
 
     @property
     def verdict(self) -> str:
-        """The headline. Choosing a model overrides the doubts, which then remain as cautions."""
-        if any(doubt.prevents_answer for doubt in self.doubts) and self.request.model == AUTO:
-            return CANNOT_TELL
-        if not self.is_feasible:
-            return CANNOT_TELL if self.lost.is_material and self.lost.is_assumed else TARGETS_MISSED
-        if self.has_goal and not self.confidence.reached:
-            return LOW_CONFIDENCE
-        return BUY if self.recommendation.add else BUY_NOTHING
+        return self.decision.name
 
     @property
     def meets_targets(self) -> bool:
@@ -264,7 +256,7 @@ class PurchasePlan(NamedTuple):
             return "That does not reach the confidence either."
         if self.needed is not None or not self.has_goal:
             return "The plan follows the budget instead."
-        if not self.is_feasible:
+        if self.decision.is_blocked:
             return "The search did not find that purchase."
         if proportional.cost == self.recommendation.cost:
             return "The plan chooses other nodes at the same cost."
@@ -305,12 +297,12 @@ class PurchasePlan(NamedTuple):
         return min(missed, default=None) if self.has_goal else None
 
     @property
-    def load_table(self) -> dict[tuple[str, str, str], list[float | None]]:
+    def load_table(self) -> dict[tuple[str, str, str, str], list[float | None]]:
         """The three loads of each kind of work, partition and resource. A load is None if there is no capacity."""
-        table: dict[tuple[str, str, str], list[float | None]] = {}
+        table: dict[tuple[str, str, str, str], list[float | None]] = {}
         for column, loads in enumerate(self.loads):
             for load in loads:
-                shares = table.setdefault((load.kind, load.partition, load.resource), [None] * len(self.loads))
+                shares = table.setdefault(load.key, [None] * len(self.loads))
                 shares[column] = load.share
         return table
 
@@ -340,11 +332,11 @@ class PurchasePlan(NamedTuple):
         """Return the plan as a JSON-compatible dictionary."""
         fitted = self.calibration
         keys = [target.key for target in self.metrics]
-        load_keys = ("kind", "partition", "resource", "today", "without_purchase", "with_purchase")
+        load_keys = ("kind", "partition", "resource", "model", "today", "without_purchase", "with_purchase")
         return {
-            "verdict": self.verdict,
+            **self.decision.document(self.waived),
+            "caveats": [*self.decision.loss, *self.decision.finish, *self.decision.caveats],
             "lost_work": self.lost._asdict(),
-            "doubts": [{"reason": doubt.reason, "missing": list(doubt.missing)} for doubt in self.doubts],
             "recommendation": {
                 **self._purchase(self.recommendation),
                 "meets_targets": self.meets_targets if self.has_goal else None,
@@ -433,7 +425,7 @@ class PurchasePlan(NamedTuple):
         return {
             **self._purchase(option.purchase),
             "chance": option.chance,
-            "load": option.load,
+            "load": option.load and option.load.share,
             "risk": option.risk,
             "risk_with_more_demand": option.risk_with_more_demand,
         }
@@ -442,7 +434,7 @@ class PurchasePlan(NamedTuple):
         waits = {target.key: wait_s for target, wait_s in zip(self.metrics, forecast.waits_s, strict=True)}
         return {
             "waits": waits,
-            "meets_targets": forecast.score.met and not self.lost.is_material if self.has_goal else None,
+            "meets_targets": forecast.score.met and not self.rules_out_change if self.has_goal else None,
             "unstable": forecast.unstable,
         }
 

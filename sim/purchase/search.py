@@ -131,7 +131,7 @@ class PurchaseSearch:
             runs_as_much = (forecast.score.unrunnable, forecast.unstable) <= (goal.score.unrunnable, goal.unstable)
             waits_as_little = all(
                 wait_s * PROGRESS <= best_s or (target.is_met(wait_s) and not forecast.unstable)
-                for target, wait_s, best_s in zip(self._request.targets, forecast.waits_s, goal.waits_s, strict=True)
+                for target, wait_s, best_s in zip(self._forecaster.metrics, forecast.waits_s, goal.waits_s, strict=True)
             )
             return forecast.score._replace(met=runs_as_much and waits_as_little)
 

@@ -26,6 +26,7 @@ from sim.purchase.useful_offers import ample_cluster, useful_offers
 from sim.purchase.wording import describe_nodes, describe_waits
 from sim.replay.fast_queue import JobCache
 from sim.replay.jobs import AGENTS
+from sim.results.groups import groups_of
 
 JOB_REPLAYS = 600_000
 """The default effort of a search, as the number of jobs in all draws times the number of purchases."""
@@ -74,7 +75,9 @@ class Study:
         self.future = future_of(self.proposed, request, request.months)
         self.expansion, self.warnings = useful_offers(self.proposed, self.future, request.offers)
         self.request = request._replace(offers=self.expansion.offers)
-        self.metrics = list(request.targets) or [parse_wait_target("p95_wait<=0s")]
+        groups = groups_of(work)
+        targets = request.targets or [parse_wait_target("p95_wait<=0s")]
+        self.metrics = [metric for target in targets for metric in target.with_implied(groups)]
         self.has_goal = bool(request.targets) or not len(work)
         self.nothing = (0,) * len(self.expansion.offers)
         self.effort = max(1, len(work) if self.today.policy == AGENTS else len(work) // POOL_SPEEDUP)
@@ -93,12 +96,14 @@ class Study:
         ample = ample_cluster(self.proposed, self.expansion)
         self.doubts = list(self.evidence.doubts)
         self.doubts += doubts.unserved_doubts(self.recorded, self.today, self.metrics)
-        self.doubts += doubts.unrunnable_doubts(ample, self.metrics)
+        both = ample_cluster(self.today, self.expansion), ample
+        self.omissions = doubts.demand_doubts(self.recorded, both, self.metrics)
+        """The doubts that no model of waiting resolves."""
         stranded = None
         if request.retire and len(work):
             stranded = doubts.retirement_doubt(ample, ample_cluster(self.future.scenario, self.expansion))
         if stranded is not None and self.has_goal:
-            self.doubts.append(stranded)
+            self.omissions.append(stranded)
 
         meter.begin_stage(0.5, steps=5 * len(self.nothing))
         self.forecaster = Forecaster(
@@ -146,7 +151,7 @@ class Study:
 
     @property
     def is_declined(self) -> bool:
-        return bool(self.doubts) and self.request.model == AUTO
+        return bool(self.omissions or (self.doubts and self.request.model == AUTO))
 
     @property
     def is_reliable(self) -> bool:

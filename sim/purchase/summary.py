@@ -3,17 +3,25 @@
 from datetime import UTC, datetime
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, RESOURCE_LABELS
-from sim.planning.verdict import REMEDIES
+from sim.planning.verdict import CANNOT_TELL, Doubt, Verdict
 from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED
-from sim.purchase.doubts import UNEXPLAINED_MAX
 from sim.purchase.evidence import RECORDED
 from sim.purchase.history import HISTORY_WEEKS, MONTH_WEEKS
 from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.outlook import Forecast
-from sim.purchase.request import GROWTH_MAX
-from sim.purchase.result import BURSTS, CANNOT_TELL, HIGH_LOAD, LOW_CONFIDENCE, OVERLOAD, PurchasePlan
+from sim.purchase.request import GROWTH_MAX, worst_waits
+from sim.purchase.result import (
+    BURSTS,
+    BUY,
+    BUY_NOTHING,
+    HIGH_LOAD,
+    LOW_CONFIDENCE,
+    OVERLOAD,
+    TARGETS_MISSED,
+    PurchasePlan,
+)
 from sim.purchase.wording import (
     describe_chance,
     describe_nodes,
@@ -23,7 +31,7 @@ from sim.purchase.wording import (
     plural,
 )
 from sim.results.measures import format_wait
-from sim.results.validation import NEGLIGIBLE_S, UNRELIABLE
+from sim.results.validation import NEGLIGIBLE_S
 
 DECLINE_MAX = -0.9
 SHORT_HISTORY_S = 13 * 86_400.0
@@ -49,8 +57,8 @@ MAIN_CAUSES = {
 
 def summary(plan: PurchasePlan) -> list[tuple[str, str]]:
     """Return the plan's main statements as (heading, text), starting with the recommendation."""
-    if plan.lost.is_material:  # The waits and loads omit the lost jobs, so they would mislead.
-        lines = [" ".join(plan.lost.sentences()), "No purchase is recommended with this change.", *plan.caveats]
+    if plan.rules_out_change:  # The waits and loads omit the lost jobs, so they would mislead.
+        lines = [plan.decision.text, "No purchase is recommended with this change."]
         if plan.recommendation.add:
             lines.append(f"These figures include the purchase of {describe_nodes(plan.recommendation)}.")
         return [("Recommendation", "\n".join(lines)), ("Basis", "\n".join(_basis(plan)))]
@@ -111,7 +119,7 @@ def describe_load(plan: PurchasePlan) -> str:
 
 def _finding(plan: PurchasePlan) -> str:
     """Return the finding of the plan's only doubt. A further doubt would put that finding in question too."""
-    return plan.doubts[0].finding if len(plan.doubts) == 1 else ""
+    return plan.decision.doubts[0].finding if len(plan.decision.doubts) == 1 else ""
 
 
 def _shortage(plan: PurchasePlan) -> list[str]:
@@ -128,18 +136,15 @@ def _shortage(plan: PurchasePlan) -> list[str]:
 
 
 def _recommendation(plan: PurchasePlan) -> list[str]:
-    if plan.verdict == CANNOT_TELL:
-        remedies = dict.fromkeys(REMEDIES[name] for doubt in plan.doubts for name in doubt.missing)
-        override = ["To plan nevertheless, choose an assumption about the waits with --model."]
-        if REMEDIES["offers"] in remedies:
-            override = []  # No model of waiting helps jobs that cannot run.
-        reasons = [doubt.reason for doubt in plan.doubts]
+    decision = plan.decision
+    if decision.doubts:
         headline = _finding(plan) or "Cannot tell whether a purchase would help."
-        return [headline, *reasons, *remedies, *override, *_cautions(plan)]
+        return [headline, *decision.sentences, *_cautions(plan)]
     best = plan.recommendation
     request = plan.request
-    lines = _headline(plan)
-    lines[0] = " ".join([*plan.caveats, lines[0], *_pinned_caveats(plan)])
+    lines = [decision.text]
+    if best.add and decision.is_blocked:
+        lines.append(f"The closest is to buy {describe_nodes(best)} for {money(best.price)}.")
     if best.add and request.spare:
         lines.append(f"This includes {plural(request.spare, 'spare node')} of each type.")
     if best.add and not plan.basis.jobs:
@@ -160,7 +165,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         if plan.has_goal and best.add and unspent:
             lines.append(f"The remaining {money(unspent)} buys no node that clearly helps to meet the targets.")
         lines += _other_budget(plan)
-    elif not plan.is_feasible:
+    elif plan.decision.is_blocked:
         closest = min(plan.tried, key=lambda purchase: (purchase.forecast.score, not purchase.add, purchase.cost))
         if closest.add:
             lines.append(f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}.")
@@ -178,7 +183,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     lines += _shortage(plan)
     lines += _free_changes(plan)
     lines += _overcommit_hint(plan)
-    lines += [f"Caution: {doubt.reason}" for doubt in plan.doubts]
+    lines += [f"Caution: {doubt.reason}" for doubt in plan.waived]
     return [*lines, *_cautions(plan)]
 
 
@@ -252,51 +257,47 @@ def _busy_periods(plan: PurchasePlan) -> list[str]:
     ]
 
 
-def _headline(plan: PurchasePlan) -> list[str]:
+def conclude(plan: PurchasePlan) -> Verdict:
+    """Complete the verdict on a plan's inputs and changes with the result of its search."""
+    verdict = plan.decision._replace(caveats=[*plan.decision.caveats, *_pinned_caveats(plan)])
     best = plan.recommendation
-    request = plan.request
-    within = "" if request.budget is None else " within the budget"
-    if plan.verdict == LOW_CONFIDENCE:
-        cost = f" for {money(best.price)}" if best.add else ""
-        if plan.chances:
-            return [
-                f"No purchase{within} has an {LIKELY:.0%} chance of meeting the targets.",
-                f"The closest is to buy {describe_nodes(best)}{cost}.",
-            ]
-        lines = [
-            f"No purchase{within} meets the targets with {request.confidence:.0%} confidence.",
-            f"Buying {describe_nodes(best)}{cost} meets them on the history as a whole, but not in enough periods.",
+    within = "" if plan.request.budget is None else " within the budget"
+    purchase = describe_nodes(best) + (f" for {money(best.price)}" if best.add else "")
+    if verdict.is_blocked:
+        return verdict._replace(outcome=TARGETS_MISSED)
+    if plan.has_goal and not best.forecast.score.met:
+        subject = f"No purchase{within}" if within else "No number of the offered nodes"
+        objection = Doubt(f"{subject} meets the targets.", ["budget" if within else "other_offers"])
+        return verdict._replace(objections=[objection], outcome=TARGETS_MISSED)
+    if not plan.has_goal or plan.confidence.reached:
+        return verdict._replace(answer=[f"Buy {purchase}."], outcome=BUY if best.add else BUY_NOTHING)
+    answer = [
+        f"No purchase{within} meets the targets with {plan.request.confidence:.0%} confidence.",
+        f"Buying {purchase} meets them on the history as a whole, but not in enough periods.",
+    ]
+    if plan.chances:
+        answer = [
+            f"No purchase{within} has an {LIKELY:.0%} chance of meeting the targets.",
+            f"The closest is to buy {purchase}.",
         ]
-        if plan.needed:
-            lines.append("Raise the budget, relax a target, or lower --confidence.")
-        elif plan.shortage is None:
-            lines.append(
-                "In some periods, jobs wait for reasons that the offered nodes do not remove, such as limits or "
-                "downtime."
-            )
-        return lines
-    if best.add:
-        return [f"Buy {describe_nodes(best)} for {money(best.price)}."]
-    if plan.is_feasible:
-        return ["Buy nothing."]
-    if within:
-        return [f"No purchase{within} meets the targets."]
-    return ["No number of the offered nodes meets the targets."]
+    elif plan.needed:
+        answer.append("Raise the budget, relax a target, or lower --confidence.")
+    elif plan.shortage is None:
+        answer.append("In some periods, jobs wait for reasons that nodes do not remove, such as limits or downtime.")
+    return verdict._replace(answer=answer, outcome=LOW_CONFIDENCE)
 
 
 def _verdicts(plan: PurchasePlan) -> list[str]:
     """Return one sentence for the targets that the recommendation meets, and one for those that it misses."""
     forecast = plan.recommendation.forecast
-    goals: dict[str, list[str]] = {"meets": [], "misses": []}
-    for target, value in zip(plan.request.targets, forecast.waits_s, strict=False):
-        met = target.is_met(value) and not (forecast.score.unrunnable or forecast.unstable)
-        goals["meets" if met else "misses"].append(target.describe())
-    lines = [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
-    if plan.verdict == LOW_CONFIDENCE:
+    if plan.verdict == LOW_CONFIDENCE or not plan.request.targets:
         return []
-    if lines and forecast.score.unrunnable:
+    if forecast.score.unrunnable:
         return ["No target counts as met while jobs of any partition cannot run."]
-    return lines
+    goals: dict[str, list[str]] = {"meets": [], "misses": []}
+    for target, (_, wait_s) in zip(plan.request.targets, worst_waits(plan.metrics, forecast.waits_s), strict=True):
+        goals["meets" if target.is_met(wait_s) and not forecast.unstable else "misses"].append(target.describe())
+    return [f"This {verb} the target of a {' and a '.join(texts)}." for verb, texts in goals.items() if texts]
 
 
 def _other_budget(plan: PurchasePlan) -> list[str]:
@@ -308,7 +309,7 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
             return []
         outcome = f"give an {LIKELY:.0%} chance" if plan.chances else "meet all targets"
         return [f"A budget of {money(needed.cost)} would {outcome}, with {describe_nodes(needed)}."]
-    equal = (purchase for purchase in plan.frontier if purchase.forecast.waits_s <= best.forecast.waits_s)
+    equal = (purchase for purchase in plan.frontier if max(purchase.forecast.waits_s) <= max(best.forecast.waits_s))
     cheaper = next(equal, best)
     if cheaper.cost >= best.cost:
         return []
@@ -387,14 +388,6 @@ def _cautions(plan: PurchasePlan) -> list[str]:
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
         queue = f"the queue of partition {where}" if where else "the queue"
         lines.append(f"Caution: if this load lasts, {queue} still grows without bound.")
-    is_changing = bool(plan.recommendation.add) or len(plan.by_month) > 1
-    if plan.model == RECORDED and is_changing and plan.causes[UNEXPLAINED] > UNEXPLAINED_MAX:
-        lines.append(
-            f"Caution: the nodes and settings do not explain {plan.causes[UNEXPLAINED]:.0%} of the recorded waiting, "
-            "so the effect of growth and new nodes is uncertain. Add any limits with --assoc and --qos."
-        )
-    if plan.model == PLAIN and plan.validation.verdict == UNRELIABLE:
-        lines.append("Caution: the simulation does not reproduce past waits. Do not base a purchase on it alone.")
     met, tried = plan.variations
     if plan.meets_targets and 2 * met < tried:
         lines.append(f"Caution: the targets are met in only {met} of {tried} random variations of the future workload.")
@@ -430,11 +423,7 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
     if plan.validation.jobs and longer_wait_s < NEGLIGIBLE_S:
         lines.append("The jobs that ran hardly waited, so the history cannot show how accurately waiting is simulated.")
     elif plan.model == PLAIN:
-        if plan.validation.partitions:
-            jobs = "past jobs of all partitions together"
-        else:
-            jobs = "past jobs"
-        lines.append(f"The accuracy on {jobs} is {plan.validation.verdict}. {plan.validation.describe()}")
+        lines.append(f"The accuracy on past jobs is {plan.validation.verdict}. {plan.validation.describe()}")
     else:
         method = "use a model that was fitted to the first half of the history"
         if plan.model == RECORDED:
@@ -444,11 +433,6 @@ def _uncertainty(plan: PurchasePlan) -> list[str]:
             f"{format_wait(plan.validation.replayed_mean_wait_s)}, against a recorded "
             f"{format_wait(plan.validation.recorded_mean_wait_s)}."
         )
-    lines += [
-        f"In partition {name}, the accuracy of the plain replay is {validation.verdict}."
-        for name, validation in plan.validation.partitions
-        if validation.verdict != plan.validation.verdict
-    ]
     if plan.recommendation.add and not plan.exhaustive and plan.verdict != CANNOT_TELL:
         lines.append("The search stopped at its limit of replays, so a slightly better purchase may exist.")
     return [*lines, *plan.warnings]
@@ -461,9 +445,9 @@ def _spread(plan: PurchasePlan) -> list[str]:
         f"{format_wait(high_s)} (90% interval)."
         for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
     ]
-    if plan.basis.jobs_left_out and not plan.is_feasible:
+    if plan.basis.jobs_left_out and plan.decision.is_blocked:
         return []  # The waits would omit the jobs that cannot run.
-    if not (plan.request.targets and plan.is_feasible):
+    if not (plan.request.targets and not plan.decision.is_blocked):
         return lines
     met, tried = plan.confidence.history
     if tried > 1:

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 
 from sim.planning.loads import MEMORY, RESOURCE_LABELS
-from sim.purchase.request import WaitTarget
+from sim.purchase.request import WaitTarget, worst_waits
 from sim.purchase.result import Chances, Purchase, PurchasePlan
 from sim.results.measures import format_wait
 
@@ -25,7 +25,7 @@ def describe_nodes(purchase: Purchase) -> str:
 
 
 def describe_waits(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> str:
-    pairs = zip(metrics, waits_s, strict=True)
+    pairs = worst_waits(metrics, waits_s)
     return " and ".join(f"the {metric.label} is {format_wait(wait_s)}" for metric, wait_s in pairs)
 
 

@@ -19,8 +19,7 @@ class Group(NamedTuple):
     """NO_GPU, ANY_GPU, or `gpu/MODEL`."""
 
     def contains(self, details: Details) -> bool:
-        in_partition = not self.partition or self.partition in details.partition.split(",")
-        return in_partition and self.gpu in ("", gpu_kind(details))
+        return self.partition in ("", details.partition) and self.gpu in ("", gpu_kind(details))
 
     @property
     def key(self) -> str:
@@ -46,14 +45,12 @@ def gpu_kind(details: Details) -> str:
 def groups_of(work: Workload, *, with_minor: bool = False) -> dict[Group, list[int]]:
     """Return the jobs of each group, starting with the largest group. A uniform history has no groups.
 
-    A job that lists several partitions belongs to each. A minor group has few jobs, which ran for less than a day in
-    total. Its waits are mostly chance, so it counts only as part of all jobs. Whether a group is minor does not
-    depend on the other groups.
+    A minor group has few jobs, which ran for less than a day in total. Its waits are mostly chance, so it counts only
+    as part of all jobs. Whether a group is minor does not depend on the other groups.
     """
     members: dict[Group, list[int]] = defaultdict(list)
     for job, details in enumerate(work.details):
-        for partition in details.partition.split(","):
-            members[Group(partition, gpu_kind(details))].append(job)
+        members[Group(details.partition, gpu_kind(details))].append(job)
     kinds = Counter(group.partition for group in members)
     groups = {}
     for group, jobs in sorted(members.items(), key=lambda pair: -len(pair[1])):

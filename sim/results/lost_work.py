@@ -111,7 +111,12 @@ def _shares(work: Workload, part: Collection[int], whole: Collection[int]) -> li
     def totals(jobs: Collection[int]) -> list[float]:
         runs = [(work.details[job], work.run_s[job]) for job in jobs] if work.details else []
         mib_s = sum(details.memory_mib * run_s for details, run_s in runs)
-        return [len(jobs), sum(map(work.core_s, jobs)), mib_s, sum(details.gpus * run_s for details, run_s in runs)]
+        return [
+            len(jobs),
+            sum(map(work.core_s, jobs)),
+            mib_s,
+            sum(details.gpu_amount * run_s for details, run_s in runs),
+        ]
 
     return [some / (total or 1.0) for some, total in zip(totals(part), totals(whole if part else ()), strict=True)]
 

@@ -35,11 +35,11 @@ PLAN = ("sim", "plan", "dump", "--slurm-conf", "slurm.conf", "--node-type", CPU,
 TARGET = ("--target", "max_wait<1m")
 
 
-def write_dump(*jobs: tuple[str, str], eligible_s: int = 0, wait_s: int = 0) -> None:
+def write_dump(*jobs: tuple[str, str], eligible_s: int = 0, wait_s: int | None = None) -> None:
     """Write elements of one array that run for an hour. Each is given as (partition, resources)."""
     rows = (
-        f"7_{index}|ana|lab|{partition}|{BEGIN}|{BEGIN + index * eligible_s}|{BEGIN + index * eligible_s + wait_s}|"
-        f"3600|60|{resources},node=1\n"
+        f"7_{index}|ana|lab|{partition}|{BEGIN}|{BEGIN + index * eligible_s}|"
+        f"{'' if wait_s is None else BEGIN + index * eligible_s + wait_s}|3600|60|{resources},node=1\n"
         for index, (partition, resources) in enumerate(jobs)
     )
     Path("dump").write_text(HEADER + "".join(rows))
@@ -63,7 +63,10 @@ def planned(fofoca: Fofoca, *words: str) -> Any:
 
 
 def test_plan_adds_each_type_to_its_partition_and_writes_a_report(fofoca: Fofoca) -> None:
-    plan = planned(fofoca, *TARGET, "--report", "plan.html")
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 2, wait_s=0)
+    refused = fofoca(*PLAN, *TARGET)
+    assert (refused.code, "Buy " in refused.out, "--model" in refused.out) == (2, False, True)
+    plan = planned(fofoca, *TARGET, "--report", "plan.html", "--model", "plain")
     assert (plan["recommendation"]["add"], plan["recommendation"]["cost"]) == ({"cpu": 4, "gpu": 1}, 96)
     validation = plan["validation"]
     assert (validation["recorded_mean_wait_s"], validation["replayed_mean_wait_s"]) == (0, 3150)
@@ -146,11 +149,12 @@ def test_invalid_plan_is_explained(fofoca: Fofoca, words: tuple[str, ...], messa
     assert message in done.err
 
 
-def test_recommendation_cautions_about_omitted_jobs_and_unreliable_waits(fofoca: Fofoca) -> None:
+def test_no_model_overrides_omitted_jobs(fofoca: Fofoca) -> None:
     write_dump(WHOLE, ("gpu", "cpu=2,mem=8G,gres/gpu=8"), wait_s=7200)
     recommendation = fofoca(*PLAN, *TARGET).out.split("\n\n")[0]
     assert "this result omits 1 of 2 jobs" in recommendation
-    assert "does not reproduce past waits" in recommendation
+    assert "Cannot tell" in recommendation
+    assert fofoca(*PLAN, *TARGET, "--model", "plain").code == 2
 
 
 def test_report_states_its_basis_spares_and_running_costs(fofoca: Fofoca) -> None:
@@ -231,15 +235,17 @@ def test_slurm_conf_uses_slurm_defaults_and_reports_limits_of_one() -> None:
 
 
 def test_run_uses_edited_node_counts_that_site_does_not_overwrite(fofoca: Fofoca) -> None:
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 25, wait_s=0)
     fofoca("sim", "site", "slurm.conf")
     Path("cluster.toml").write_text(Path("cluster.toml").read_text().replace("count = 2", "count = 6"))
     assert "cluster-2.toml" in fofoca("sim", "site", "slurm.conf").err
     done = fofoca("sim", "run", "dump", "--cluster", "cluster.toml", "--settings", "settings.json", "--json")
     assert json.loads(done.out)["validation"]["partitions"]["batch"]["replayed_mean_wait_s"] == 0
-    assert "validation: partition gpu: unreliable (recorded 0 s, replayed 30 min)" in done.err
+    assert "validation: partition gpu: unreliable (recorded 0 s, replayed 12.0 h)" in done.err
 
 
 def test_sweep_json_includes_the_validation(fofoca: Fofoca) -> None:
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 2, wait_s=0)
     done = fofoca("sim", "sweep", "dump", "--processors", "64", "--processes", "1", "--out", "out.jsonl", "--json")
     assert json.loads(done.out)[0]["validation"]["jobs"] == 8
 
@@ -318,6 +324,7 @@ def test_replay_applies_the_limits_of_each_jobs_qos(fofoca: Fofoca) -> None:
 
 
 def test_partition_admits_the_sub_accounts_of_its_accounts(fofoca: Fofoca) -> None:
+    write_dump(*[WHOLE] * 6, *[ON_GPU] * 2, wait_s=0)
     Path("slurm.conf").write_text(CONF.replace("Default=YES", "Default=YES AllowAccounts=science"))
     Path("assoc").write_text("Account|User|Share|ParentName\nscience||1|root\nlab||1|science\nlab|ana|1|\n")
     assert planned(fofoca, *TARGET, "--assoc", "assoc")["validation"]["jobs"] == 8
@@ -365,7 +372,7 @@ def test_slurm_conf_reports_stray_text_and_values_that_it_cannot_import() -> Non
 def test_small_budget_buys_only_nodes_that_help_a_target(fofoca: Fofoca) -> None:
     targets = ("--target", "batch:max_wait<90m", "--target", "gpu:max_wait<1m")
     out = " ".join(fofoca(*PLAN, *targets, "--budget", "50").out.split())
-    assert "Buy 1 cpu node for 9." in out
+    assert "The closest is to buy 1 cpu node for 9." in out
     assert "meets the target of a longest wait in partition batch below 90 min." in out
     assert "misses the target of a longest wait in partition gpu below" in out
     assert "A budget of 69 would meet all targets, with 1 cpu node and 1 gpu node." in out

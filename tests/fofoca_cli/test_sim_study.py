@@ -72,7 +72,7 @@ class TestHeadline:
         assert all(part in text for part in ("Cannot tell", "use all that they request", "Export TotalCPU"))
 
     def test_names_a_setting_that_no_job_uses(self, fofoca: Fofoca, command: str) -> None:
-        assert "not simulated: user/anna" in output(fofoca, f"{command} --set user/anna cpu_max=1")
+        assert "not simulated: user/anna" in fofoca("sim", *f"{command} --set user/anna cpu_max=1".split()).out
 
 
 def test_plan_applies_settings_and_nodes_to_the_forecast(fofoca: Fofoca) -> None:
@@ -285,7 +285,7 @@ def test_power_setting_that_is_not_enabled_is_not_simulated(fofoca: Fofoca) -> N
 def test_later_finish_precedes_the_shorter_wait(fofoca: Fofoca, command: str, change: str) -> None:
     Path("halving.py").write_text("def rule(job):\n    job.cpus = 2\n")
     rewrite_dump("|3600|70|", "|3600|700|")
-    text = " ".join(output(fofoca, f"{command} {change}").split())
+    text = " ".join(fofoca("sim", *f"{command} {change}".split()).out.split())
     answer = text.find("Buy " if command == PLAN else "The mean wait")
     assert text.index("to finish rises") < answer or (answer < 0 and "ratio is not safe" in text)
 

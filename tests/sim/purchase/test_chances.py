@@ -122,7 +122,7 @@ def test_chance_of_buying_nothing_depends_on_the_headroom():
     assert tight.chance < 0.5 < 0.75 < relaxed.chance
     assert tight.chances.purchases[0.8].purchase.add
     assert "too short to confirm --confidence 99%" in first_section(tight)
-    assert not relaxed.doubts
+    assert not relaxed.waived
     assert "can be a quiet spell" in first_section(tight)
 
 
@@ -259,7 +259,9 @@ def test_small_budget_buys_no_node_that_saves_only_seconds():
         draw = SimpleNamespace(rows_s=[[wait_s]] * 2, mean_wait_s=wait_s / (1 + fleet[0]), unrunnable=0, falls_behind=0)
         return judge([draw], [draw], wanted.targets, 0.9, is_overloaded=False)
 
-    forecaster = SimpleNamespace(get=outlook, all=lambda pairs: [outlook(*pair) for pair in pairs])
+    forecaster = SimpleNamespace(
+        metrics=wanted.targets, get=outlook, all=lambda pairs: [outlook(*pair) for pair in pairs]
+    )
     search = PurchaseSearch(forecaster, wanted, 64, 20, 0, strands_jobs=False)
     assert search.choose(None, has_goal=False).fleet == (2,)
 

@@ -8,7 +8,6 @@ import pytest
 import sim
 from sim.purchase.hidden_limits import Limit
 from sim.purchase.hidden_rules import infer_rules
-from sim.purchase.summary import summary
 from sim.replay.workload import DAY_S
 from sim.text_files import Findings
 from sim.traces.batch_trace import BatchTrace
@@ -100,8 +99,8 @@ def test_limits_and_holds_are_found_only_where_they_apply():
 def test_no_purchase_is_recommended_against_waits_that_holds_cause():
     result = plan(site("holds", 1, 0.4), HOUR_S)
     assert result.verdict == "cannot_tell"
-    assert "holds" in result.doubts[0].missing
-    assert "misses its target by at most 20%" in result.doubts[0].reason
+    assert "holds" in result.decision.doubts[0].missing
+    assert "misses its target by at most 20%" in result.decision.doubts[0].reason
     assert (result.options, result.first_miss_month) == ({}, 0)
 
 
@@ -113,10 +112,9 @@ def test_budget_below_the_recommendation_does_not_suffice(seed):
     assert not plan(today, 12 * HOUR_S, budget=result.options["cheaper"].purchase.cost).meets_targets
 
 
-def test_forecast_of_mostly_unexplained_waits_has_a_caution():
-    today = site("holds", 1, 0.3)
-    assert "Caution: the nodes and settings do not explain" in summary(plan(today, DAY_S, 0.3))[0][1]
-    assert "Caution" not in summary(plan(today, DAY_S))[0][1]
+def test_replay_with_the_inferred_rules_counts_as_validated():
+    result = plan(site("holds", 1, 0.3), DAY_S, 0.3)
+    assert (result.validation.verdict, result.verdict) == ("unreliable", "buy_nothing")
 
 
 def test_options_trade_cost_against_load_and_risk():
