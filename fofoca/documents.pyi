@@ -133,6 +133,7 @@ class AskedDocument(TypedDict):
     script_tasks_per_node: NotRequired[int]
     retry_memory_bytes: NotRequired[int]
     max_failures: NotRequired[int]
+    gpu: NotRequired[GpuNeedDocument]
     row_resources: NotRequired[dict[str, str]]
     tmp_bytes: NotRequired[int]
     switches_max: NotRequired[int]
@@ -576,6 +577,12 @@ class GpuDocument(TypedDict):
     memory_bytes: int | None
     power_watts: float | None
     processes: int | None
+
+class GpuNeedDocument(TypedDict):
+    memory_bytes: NotRequired[int]
+    milli: NotRequired[int]
+    type: NotRequired[str]
+    shards: NotRequired[int]
 
 class GrantDocument(TypedDict):
     node: str
@@ -1146,6 +1153,7 @@ class PartitionDocument(TypedDict):
     preempt_notice_s: float
     propagate: str
     mpi: str
+    shards_per_gpu: int
 
 class PartitionViewDocument(TypedDict):
     name: str

@@ -13,6 +13,7 @@ class JobOptions(TypedDict, total=False):
     image: str
     cpu: float | str
     memory: int | str
+    gpu_memory: int | str
     array: str | int | Sequence[int]
     each_row: Sequence[Mapping[str, object]]
     each_line: Sequence[str | PathLike[str]]
@@ -159,6 +160,7 @@ FIELDS: Mapping[str, tuple[str, str, bool]] = {
     "image": ("image", "image", False),
     "cpu": ("cpu_milli", "cores", False),
     "memory": ("memory_bytes", "size", False),
+    "gpu_memory": ("gpu.memory_bytes", "size", False),
     "array": ("array", "text", False),
     "each_row": ("rows", "rows", False),
     "each_line": ("rows", "lines", False),

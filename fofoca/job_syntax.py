@@ -19,7 +19,7 @@ DEPENDENCY_EXPECTED = (
 )
 _TARGET = re.compile(r"(\d{1,19}(?:_\d{1,10})?)(?:\+(.+))?", re.ASCII)
 SELF = "self"
-ROW_RESOURCES = ("cpu", "memory", "gpus", "time")
+ROW_RESOURCES = ("cpu", "memory", "gpus", "gpu_memory", "time")
 WARN_DEFAULT = "60s"
 SIGNAL_NAMES = {
     "1": "HUP", "2": "INT", "3": "QUIT", "6": "ABRT", "9": "KILL", "10": "USR1", "12": "USR2", "14": "ALRM",
@@ -174,7 +174,7 @@ def check_placeholders(options: Mapping[str, Any], columns: Iterable[str]) -> No
         for value in map(str, given if isinstance(given, list | tuple) else (given,)):
             if any(placeholder in value for placeholder in placeholders):
                 expected = (
-                    "Placeholders work only in the command, --cpu, --memory, --gpus and --time. "
+                    "Placeholders work only in the command, --cpu, --memory, --gpus, --gpu-memory and --time. "
                     "A task also has each value in the variable FOFOCA_ROW_COLUMN."
                 )
                 raise InvalidArgument(name, value, expected)

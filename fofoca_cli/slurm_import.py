@@ -9,7 +9,7 @@ from fofoca_cli.slurm.limit_words import with_fields
 from fofoca_cli.slurm.site_import.account_dump import Settings, attach_to_root, read_dump
 from fofoca_cli.slurm.site_import.hazard import Hazard, Loss
 from fofoca_cli.slurm.site_import.live_import import add_live_rules, close_references
-from fofoca_cli.slurm.site_import.node_import import add_default_memory, missing_nodes
+from fofoca_cli.slurm.site_import.node_import import add_default_memory, add_shards, missing_nodes
 from fofoca_cli.slurm.site_import.slurm_conf import DEFAULT_MEMORY
 from fofoca_cli.slurm_files import read_site
 from fofoca_cli.support.exit_codes import CommandError
@@ -37,6 +37,7 @@ def site_settings(
     try:
         skipped = [*add_live_rules(site, imported), *_retained_rules(site.rules, imported, tree)]
         skipped += add_default_memory(site, imported, tree, nodes)
+        skipped += add_shards(site, imported)
         skipped += missing_nodes(site, nodes)
         settings: Settings = {
             (kind, name): _merged(kind, tree.fields(kind, name), fields) for (kind, name), fields in imported.items()

@@ -473,9 +473,12 @@ def describe_size(request: AskedDocument) -> str:
     if gang is None:
         ceiling = _amounts({"memory_bytes": request.get("retry_memory_bytes", 0)})
         growth = f", and up to {ceiling} if it runs out of memory" if ceiling else ""
-        if own := " ".join(f"--{name} {text}" for name, text in request.get("row_resources", {}).items()):
-            return f"Each row sets {printable(own)}. The smallest requests {_amounts(request)}{growth}"
-        return f"Each task requests {_amounts(request)}{growth}"
+        amounts = _amounts(request) + _gpu_memory(request)
+        if own := " ".join(
+            f"--{name.replace('_', '-')} {text}" for name, text in request.get("row_resources", {}).items()
+        ):
+            return f"Each row sets {printable(own)}. The smallest requests {amounts}{growth}"
+        return f"Each task requests {amounts}{growth}"
     nodes = gang.get("nodes", 1)
     node_range = _counted(nodes, "node")
     if gang.get("nodes_max", 0) > nodes:
@@ -487,9 +490,9 @@ def describe_size(request: AskedDocument) -> str:
         sentences = [f"It requests {node_range} with {_counted(gang.get('tasks_per_node', 1), 'task')} each"]
     per_task = gang.get("per_task")
     if task_amounts := _amounts(request if per_task is None else per_task):
-        sentences.append(f"Each task requests {task_amounts}")
-    if per_task is not None and _amounts(request) != task_amounts:
-        sentences.append(f"Each node provides at least {_amounts(request)}")
+        sentences.append(f"Each task requests {task_amounts}{_gpu_memory(request) if per_task is None else ''}")
+    if per_task is not None and (_amounts(request) != task_amounts or "gpu" in request):
+        sentences.append(f"Each node provides at least {_amounts(request)}{_gpu_memory(request)}")
     if gang.get("gpus"):
         sentences.append(f"The total of GPUs is {gang['gpus']}")
     return ". ".join(sentences)
@@ -518,3 +521,13 @@ def _amounts(size: AskedDocument | GangAmountDocument | NodeShareDocument) -> st
     amounts = [format_amount(name, amount) for name, amount in basic.items() if amount]
     amounts += [f"{count} {name}" for name, count in size.get("extra", {}).items()]
     return ", ".join(amounts)
+
+
+def _gpu_memory(request: AskedDocument) -> str:
+    need = request.get("gpu", {})
+    if "milli" in need:
+        return f", {need['milli'] / 10:g}% of a shared {need.get('type', 'GPU')}"
+    if "memory_bytes" not in need:
+        return ""
+    size = format_amount("memory", need["memory_bytes"])
+    return f", at least {size} on each GPU" if "gpu" in request.get("extra", {}) else f", {size} of a shared GPU"

@@ -60,7 +60,7 @@ def script_body(
         options["mem"] = f"{max(1, fields['memory_bytes'] >> 20)}M"
     if not other_components:
         options = _with_partition_memory(site, options, queueing.get("partition", ""))
-    has_size = not fields.keys().isdisjoint(("memory_bytes", "cpu_milli", "extra", "gang", "limit", "limits"))
+    has_size = not fields.keys().isdisjoint(("memory_bytes", "cpu_milli", "extra", "gpu", "gang", "limit", "limits"))
     body = job_body(options, _submission(path, text, words[1:]), other_components, has_equal_nodes=has_size)
     for name, value in fields.items():
         body[name] = {**body.get(name, {}), **value} if isinstance(value, dict) else value

@@ -277,6 +277,16 @@ class JobRow:
         cpus = self.requested_cpus
         return sum(min(requested_bytes * cores, size * cpus) for cores, size in sizes) // cpus
 
+    def gpu_part(self, nodes: int = 1) -> dict[str, int | str]:
+        """Return the parts of GPUs on some nodes as generic resources: `shard`, or else `gpumem`."""
+        need = self.asked.get("gpu", {})
+        parts = nodes * (1 if "flexible" in self.asked else self.asked.get("tasks_per_node") or 1)
+        if shards := need.get("shards"):
+            return dict.fromkeys(("shard", f"shard/{need.get('type', '')}".rstrip("/")), parts * shards)
+        if "memory_bytes" in need and "gpu" not in self.asked.get("extra", {}):
+            return {"gpumem": f"{parts * -(-need['memory_bytes'] // (1 << 20))}M"}
+        return {}
+
     def total_extra(self, *, requested: bool = False) -> dict[str, int]:
         """Return the allocated or requested custom resources across all nodes. An exclusive script gets all GPUs."""
         totals = Counter[str]()

@@ -459,7 +459,7 @@ class Assembly:
             run_claims=RunClaims(base.store, driver, nursery),
             interventions=InterventionFile(self._directory.interventions),
         )
-        meter = self.containers.meter(base, hooks.startup_fault, hourly_usage, runner.conditions)
+        meter = self.containers.meter(base, services.devices, hooks.startup_fault, hourly_usage, runner.conditions)
         nursery.start_soon(self.containers.follow_devices, base, services.devices, meter, driver.container_changed)
         home.activity = HomeActivity(base.peers.name, base.store, machine)
         usage_copies = UsageCopies(base.store, driver)

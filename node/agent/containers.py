@@ -44,6 +44,7 @@ from node.driver.usage import UsageMeter
 from node.files.exchange import FileExchange
 from node.files.layers import LayerCache
 from node.host.accounts import Accounts
+from node.host.cgroups.device_memory import DMEM
 from node.host.device_watch import DeviceWatch
 from node.host.devices.cores import CorePool, cores_by_memory_node
 from node.host.devices.cpu_topology import read_cores
@@ -158,7 +159,8 @@ class NodeContainers:
 
         def offer(described: Instances) -> None:
             base.runtime.allow_devices(rules(usable(described)))
-            meter.set_inventory(self.inventory(base.runtime, described))
+            gpus = grants.offered_gpus(described.get(GPU, ()), base.devices.driver.view)
+            meter.set_inventory(msgspec.structs.replace(self.inventory(base.runtime, described), gpus=gpus))
 
         gpu_meter = GpuMeter(partial(grants.holders_of, GPU), base.runtime.meter.processes_by_name, post)
         await DeviceChanges(self._name, base.devices, grants, offer, post, base.events.local.emit, gpu_meter).run()
@@ -214,7 +216,10 @@ class NodeContainers:
             grants=base.grants,
             limiter=self._limiter(base),
             devices=DeviceGrants(
-                DevicePool(root / "devices.json", base.devices.described), base.runtime.features, base.devices.check
+                DevicePool(root / "devices.json", base.devices.described),
+                base.runtime.features,
+                base.devices.check,
+                has_dmem=DMEM in base.runtime.abilities,
             ),
             settings=settings,
             host=self._host_grants(base),
@@ -339,7 +344,12 @@ class NodeContainers:
         return lambda: base.new_work.check() or gaps.fault()
 
     def meter(
-        self, base: BaseParts, startup_fault: Callable[[], str], hourly_usage: HourlyUsage, conditions: Conditions
+        self,
+        base: BaseParts,
+        grants: DeviceGrants,
+        startup_fault: Callable[[], str],
+        hourly_usage: HourlyUsage,
+        conditions: Conditions,
     ) -> UsageMeter:
         runtime = base.runtime
         network = base.network
@@ -386,8 +396,9 @@ class NodeContainers:
             lacks_spec = any(gpu.needs_host_software for gpu in base.devices.described.get(GPU, ()))
             return offered | volumes.labels() | ({NO_CDI_SPEC: "true"} if lacks_spec else {})
 
+        gpus = grants.offered_gpus(base.devices.described.get(GPU, ()), base.devices.driver.view)
         meter = UsageMeter(
-            inventory=base.inventory,
+            inventory=msgspec.structs.replace(base.inventory, gpus=gpus),
             labels=labels,
             host=sampler,
             containers=runtime.meter,

@@ -124,6 +124,7 @@ class UsageMeter:
             allocatable=self._inventory.allocatable,
             withdrawn=self._inventory.withdrawn,
             withdrawals=self._inventory.withdrawals,
+            gpus=self._inventory.gpus,
             used=used,
             labels=tuple(sorted({**self._labels, **self._dynamic_labels()}.items())),
             fault=self._current_fault(),

@@ -20,6 +20,7 @@ import psutil
 from node.base.affinity import usable_cores
 from node.host.agent_limits import AgentLimits, read_agent_limits
 from node.host.errors import HostError
+from scheduler.model.gpus import Gpu
 from scheduler.model.report import Withdrawal
 from scheduler.model.resources import Resources, format_amount
 
@@ -34,6 +35,7 @@ class Inventory(msgspec.Struct, frozen=True):
     withdrawn: tuple[tuple[str, int], ...] = ()
     withdrawals: tuple[Withdrawal, ...] = ()
     """See `Report` for both fields."""
+    gpus: tuple[Gpu, ...] = ()
 
 
 @dataclass(frozen=True, slots=True)

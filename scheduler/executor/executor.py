@@ -229,6 +229,7 @@ class Executor(Component):
         Emits an event when the node becomes unhealthy or recovers. Raises InvalidSpec if the labels are too large to
         gossip.
         """
+        event = self.device_guard.with_shareable_gpus(event)
         old = self.reporter.measured
         self.reporter.measure(fx.now, event)
         self._process_limits.on_sample(fx, event.tasks or ())
@@ -247,6 +248,7 @@ class Executor(Component):
 
     def on_gpus_measured(self, fx: Effects, event: GpusMeasured) -> None:
         self._gpu_tallies.on_measured(fx, event)
+        self.device_guard.on_gpus_measured(fx, event)
 
     def on_memory_measured(self, fx: Effects, event: MemoryMeasured) -> None:
         self.site_watch.on_memory_measured(fx, event)
@@ -420,7 +422,8 @@ class Executor(Component):
                 local.result = replace(local.result, whole_node=(allocatable.cpu_milli, allocatable.memory_bytes))
             if local.gpus:
                 local.result = replace(local.result, gpu=combine(gpu.usage(event.result.run_s) for gpu in local.gpus))
-            local.result = self.memory_guard.annotate_result(local, local.result)
+            of_shared_gpu = self.device_guard.annotate_result(fx.now, local, local.result)
+            local.result = of_shared_gpu or self.memory_guard.annotate_result(local, local.result)
             fx.count(Count.ATTEMPT_ENDED)
             fx.count(Count.ATTEMPT_FAILED, int(local.result.failed))
             self.sleeping_sites.allocation_ended(event.id)

@@ -23,6 +23,7 @@ from scheduler.home.unfit_nodes import UnfitNodes, pause_before_next_node
 from scheduler.model.errors import InvalidSpec, LimitExceeded
 from scheduler.model.formatting import format_size
 from scheduler.model.job import JobKind, JobSpec, OnLost
+from scheduler.model.reason_tags import is_out_of_gpu_memory
 from scheduler.model.resize import resized
 from scheduler.model.task import AllocationId, Result, TaskRecord
 from scheduler.model.write_lease import POLL_S
@@ -174,7 +175,8 @@ class RestartPolicy(HomeComponent):
             if not job.quotes_failures:
                 result = msgspec.structs.replace(result, last_lines=result.last_line)
         reason = result.describe()
-        if outcome is AttemptOutcome.FAILED and result.oom_killed and job.spec.retry_memory_bytes:
+        lacks_memory = result.oom_killed and not is_out_of_gpu_memory(reason)
+        if outcome is AttemptOutcome.FAILED and lacks_memory and job.spec.retry_memory_bytes:
             memory_bytes, reason = next_memory(self._job_policy, self._view, job, index)
             if memory_bytes:
                 self._retry_with_memory(fx, job, index, memory_bytes, reason, result)

@@ -5,6 +5,7 @@ request fits interprets them (see `gpu_packing.py`). Users never see or type the
 """
 
 import enum
+from collections.abc import Mapping
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -36,6 +37,10 @@ class Gpu(msgspec.Struct, frozen=True, gc=False):
     """Whether the node can keep a part within its size."""
     links: frozenset[str] = frozenset()
     """The IDs of the GPUs to which this one has a fast link."""
+    distances: Mapping[str, int] = frozendict()
+    """The distance to other GPUs by ID. It is 0 for NVLink, and larger for a more remote common PCI ancestor."""
+    has_memory_limit: bool = False
+    """Whether the kernel refuses a part's allocations beyond its size."""
     holder: str = ""
     """The allocation that had the GPU when the agent started. It matters only if `Allocation.gpus` is empty."""
 
@@ -49,6 +54,8 @@ class GpuNeed(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, forbid_
     """The size of the part in thousandths of its GPU, instead of `memory_bytes`."""
     type: str = ""
     """The type of the GPU that the part must be on."""
+    shards: int = 0
+    """The number of Slurm's shards that `milli` stands for, or 0."""
 
 
 NO_NEED = GpuNeed()

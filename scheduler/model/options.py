@@ -44,6 +44,12 @@ GENERAL = (
         "The API field is in bytes.",
            default="256M", live=True, common=True, compose="mem_reservation", docker="memory-reservation", slurm="mem",
            fast=TEMPLATE),
+    Option("gpu-memory", "gpu.memory_bytes", SIZE,
+           "GPU memory for each task, such as 10G. Alone, it requests a part of one shared GPU. With --gpus, it "
+           "selects whole GPUs of at least this size.", "See [GPUs](../guides/gpus.md).", live=True, since=11),
+    Option("", "gpu.milli", API_ONLY, "Size of a part in thousandths of its GPU, instead of `memory_bytes`.", since=11),
+    Option("", "gpu.type", API_ONLY, "Type of the GPU that a part must be on.", since=11),
+    Option("", "gpu.shards", API_ONLY, "Number of Slurm shards from which the agent has derived `milli`.", since=11),
     Option("array", "array", text("RANGE"),
         "Run a job array with one task per index. Examples: 0-9, 1-9:2 (step 2), 1-5,7 or 0-99%10 (at most 10 at a "
         "time).",
@@ -59,8 +65,8 @@ GENERAL = (
         fast=TEMPLATE),
     Option("", "rows.resources", API_ONLY, "Resources that each row sets, as `--memory {mem}` does.", since=11,
            fast=TEMPLATE),
-    *(Option("", f"rows.resources.{name}", API_ONLY, f"Value of `--{name}`, with placeholders.", since=11,
-             fast=TEMPLATE) for name in ("cpu", "memory", "gpus", "time")),
+    *(Option("", f"rows.resources.{name}", API_ONLY, f"Value of `--{name.replace('_', '-')}`, with placeholders.",
+             since=11, fast=TEMPLATE) for name in ("cpu", "memory", "gpus", "gpu_memory", "time")),
     Option("max-failures", "max_failures", number(1, None, "N"),
            "Cancel an array's waiting tasks once N tasks have failed.",
            "A task counts after its last retry. Running tasks continue.", default="no limit", since=11, fast=TEMPLATE),
@@ -125,6 +131,7 @@ GENERAL = (
            fast=TEMPLATE, defines=True),
     Option("", "arguments", API_ONLY, "Arguments for the image's entrypoint, used instead of `argv`.",
            "They work as in `docker run`.", fast=TEMPLATE, defines=True),
+    Option("", "gpu", API_ONLY, "GPU memory: a part of one GPU, or the least size of whole GPUs."),
     Option("", "limits", API_ONLY, "Additional limits, such as swap, CPU pinning, block I/O and rlimits.",
            "[Job options](job-options.md) describes the fields of this object and of the following ones.",
            fast=TEMPLATE),
@@ -606,7 +613,7 @@ OPTIONS = tuple(option for group in GROUPS.values() for option in group)
 def option_for_field(field: str) -> str:
     """Return the name of the option that sets an API field or its closest parent, or "" if there is none."""
     if field.startswith("rows.resources."):
-        return field.rpartition(".")[2]
+        return field.rpartition(".")[2].replace("_", "-")
     while field:
         for option in (*OPTIONS, *SERVICE_OPTIONS):
             if option.field == field and option.name:

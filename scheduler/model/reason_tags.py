@@ -5,6 +5,7 @@ from collections.abc import Callable
 
 from scheduler.model.reasons import SET_DOWN
 
+OUT_OF_GPU_MEMORY = "out of GPU memory"
 _OTHER_JOB = re.compile(r"\b(for|past) job (\d+)")
 
 
@@ -16,6 +17,11 @@ def is_file_failure(last_lines: str) -> bool:
 def is_out_of_memory(reason: str) -> bool:
     """A job's last failure has no field for this."""
     return reason.startswith("out of memory")
+
+
+def is_out_of_gpu_memory(reason: str) -> bool:
+    """A result has `oom_killed` for both kinds of memory."""
+    return reason.startswith(OUT_OF_GPU_MEMORY)
 
 
 def is_set_down(reason: str) -> bool:

@@ -20,7 +20,8 @@ from scheduler.model.spec.rows import RowSize
 def with_row_size(spec: JobSpec, size: RowSize) -> JobSpec:
     """Return the spec of a job without a table whose tasks all have this size."""
     limit_s = spec.time_limit_s if size.time_limit_s is UNSET else size.time_limit_s
-    return replace(spec, request=size.request, limit=size.limit, time_limit_s=limit_s, rows=None, row_sizes=None)
+    spec = replace(spec, rows=None, row_sizes=None)
+    return replace(spec, request=size.request, limit=size.limit, time_limit_s=limit_s, gpu=size.gpu)
 
 
 def row_specs(spec: JobSpec) -> dict[int, JobSpec]:
@@ -41,7 +42,7 @@ def joined(spec: JobSpec, changed: dict[int, JobSpec]) -> JobSpec:
                 expected = f"Only some rows, such as {describe_row(spec, row)}, would get it. Submit them separately."
                 raise InvalidSpec(f"queueing.{field}", value, expected)
         limit_s = UNSET if own.time_limit_s == smallest.time_limit_s else own.time_limit_s
-        sizes.append(RowSize(row=row, request=own.request, limit=own.limit, time_limit_s=limit_s))
+        sizes.append(RowSize(row=row, request=own.request, limit=own.limit, time_limit_s=limit_s, gpu=own.gpu))
     return replace(smallest, rows=spec.rows, row_sizes=replace(spec.row_sizes, sizes=tuple(sizes)))
 
 

@@ -62,6 +62,7 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "half_life_s": (60, 1e9, "Use at least 60 seconds."),
     "account_running_jobs_max": COUNT,
     "account_submitted_jobs_max": COUNT,
+    "shards_per_gpu": (1, 1000, "Use a number from 1 to 1000."),
     "usage_factor": (0, 1e6, COUNT[2]),
     "memory_per_cpu_bytes": LIMIT,
     "memory_per_node_bytes": LIMIT,

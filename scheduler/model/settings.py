@@ -81,6 +81,8 @@ class Partition(Setting, frozen=True, tag="partition"):
     """The default of `--propagate` for `sbatch`, `salloc` and `srun`."""
     mpi: str = ""
     """The default MPI type of the steps of Slurm jobs: pmix, pmi2 or none."""
+    shards_per_gpu: int = 8
+    """The number of Slurm's shards into which each GPU is divided."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -352,6 +354,7 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Policy, "strict"): 11,
+    (Partition, "shards_per_gpu"): 11,
     (Policy, "public_queue"): 11,
 }
 """The cluster version that introduced each field that the previous release rejects, by kind of setting and field."""

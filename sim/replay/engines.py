@@ -107,7 +107,7 @@ WITHOUT_EFFECT = (
     | _features("reservation", "users accounts")
     # The remaining fields do not concern the scheduling of batch jobs.
     | _features("job", "carried backlog")
-    | _features("partition", "default_for_services sandbox propagate mpi")
+    | _features("partition", "default_for_services sandbox propagate mpi shards_per_gpu")
     | _features("account", "description organization coordinators")
     | _features("qos", "description")
     | _features("safety", "final_removal")

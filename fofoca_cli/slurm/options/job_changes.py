@@ -130,6 +130,8 @@ def _sizes(fields: Mapping[str, str], spec: AskedDocument, nodes_max: int) -> di
     if (gres := fields.get("Gres", fields.get("TresPerNode"))) is not None:
         removed = {name: 0 for name in spec.get("extra", {}) if name != "whole-node"}
         body["extra"] = removed | dict(requested_extras({"gres": gres}, nodes=1, tasks=1))
+        if "gpu" in spec:
+            body["gpu"] = {"memory_bytes": 0}
     return body
 
 

@@ -13,6 +13,7 @@ from fofoca_cli.slurm.syntax import parse_memory
 from node.base.errors import InvalidValue
 
 GPU = "gpu"
+SHARD = "shard"
 MEMORY_PER_CORE_BYTES = 512 << 20
 """The default when no memory is requested, like Slurm's DefMemPerCPU."""
 LIMIT_BYTES_MIN = 30 << 20

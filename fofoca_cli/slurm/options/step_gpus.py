@@ -10,7 +10,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from fofoca_cli.slurm.options.option_parser import OptionError
-from fofoca_cli.slurm.options.sizes import GPU, gpus_of_task, requested_extras, total_gpus
+from fofoca_cli.slurm.options.sizes import GPU, SHARD, gpus_of_task, requested_extras, total_gpus
 from node.base.errors import InvalidValue
 from node.base.notation.host_lists import parse_repeated_counts
 from node.base.notation.task_layout import NODE_GPUS_VARIABLE
@@ -86,7 +86,7 @@ def step_gpus(options: Mapping[str, str], job: str, tasks: Sequence[int], of_nod
 
     `options` come from `gpu_options`.
     """
-    if options.keys().isdisjoint(GPU_OPTIONS):
+    if options.keys().isdisjoint(GPU_OPTIONS) or requested_extras(options, nodes=1, tasks=1)[SHARD]:
         return [NodeGpus(count, None, of_node) for count, of_node in zip(tasks, of_nodes, strict=True)]
     wanted = [requested_extras(options, len(tasks), count * len(tasks))[GPU] for count in tasks]
     if total_gpus(options) and wanted[0] > min(of_nodes):

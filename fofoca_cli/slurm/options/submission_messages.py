@@ -221,6 +221,8 @@ def _unknown_resource_message(body: Mapping[str, Any], nodes: Sequence[NodeDocum
     if _missing_features(body, nodes):
         return MESSAGES_BY_FIELD["constraints"]
     offered = {name for node in nodes for name in node["allocatable"].get("extra", {})}
+    if "gpu" in offered:
+        offered.add("shard")
     if {name.partition("/")[0] for name in body.get("extra", ())} <= offered:
         return ""
     return NO_GRES

@@ -133,8 +133,8 @@ def dependencies(line: JobRow) -> str:
     return separator.join(texts) or "(null)"
 
 
-def _extra(line: JobRow) -> str:
-    return ",".join(f"gres/{resource}" for resource in format_extras(line.asked.get("extra", {}))) or NO_TIME
+def gres_per_node(line: JobRow) -> str:
+    return ",".join(f"gres/{resource}" for resource in format_extras(line.asked.get("extra", {}) | line.gpu_part()))
 
 
 def command(line: JobRow) -> str:
@@ -201,7 +201,8 @@ def _tres(line: JobRow, cpus: int, memory_bytes: int, extra: dict[str, int]) -> 
     current_weights = former_weights.get(line.asked.get("partition", ""), line.job.get("billing_weights"))
     if weights := line.result.get("billing_weights", current_weights):
         billing = int(round(Resources(1000 * cpus, memory_bytes, counts).weighted_sum(weights), 3))  # Slurm truncates
-    gres = "".join(f",gres/{name.replace('/', ':')}={count}" for name, count in counts)
+    shown = (*counts, *line.gpu_part(line.node_count).items())
+    gres = "".join(f",gres/{name.replace('/', ':')}={count}" for name, count in shown)
     return f"cpu={cpus},mem={memory(memory_bytes)},node={line.node_count},billing={billing}{gres}"
 
 
@@ -217,7 +218,7 @@ _TABLE: tuple[tuple[str, str, str, Value], ...] = (
     ("a", "account", "ACCOUNT", lambda line: line.asked.get("account") or "(null)"),
     ("A", "jobid", "JOBID", lambda line: str(line.number)),
     ("B", "batchhost", "EXEC_HOST", lambda line: line.nodes[0] if line.nodes else "n/a"),
-    ("b", "trespernode gres", "TRES_PER_NODE", _extra),
+    ("b", "trespernode gres", "TRES_PER_NODE", lambda line: gres_per_node(line) or NO_TIME),
     ("c", "mincpus", "MIN_CPUS", lambda line: str(max(1, line.requested_cpus // line.tasks))),
     ("C", "numcpus", "CPUS", lambda line: str(line.cpus)),
     ("d", "mintmpdisk", "MIN_TMP_DISK", _min_tmp_disk),

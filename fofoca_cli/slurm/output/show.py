@@ -134,7 +134,6 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
     """Return the entry for a job or array element. `details` adds its resources on each node."""
     job = line.job
     spec = line.asked
-    extra = ",".join(f"gres/{resource}" for resource in format_extras(spec.get("extra", {})))
     array = f"ArrayJobId={job['id']} ArrayTaskId={line.waiting or line.index} " if spec.get("array") else ""
     component = job.get("component")
     values = _Columns(
@@ -167,7 +166,7 @@ def job_entry(line: JobRow, *, details: bool = False) -> Entry:
         memory=memory(line.memory_per_cpu_bytes or line.memory_bytes),
         reserved=spec.get("reservation") or None,
         comment=spec.get("comment") or None,
-        gres=extra or None,
+        gres=job_columns.gres_per_node(line) or None,
     )
     entry = _fill_template(JOB, values)
     if details and line.nodes:
@@ -184,9 +183,11 @@ def _node_details(line: JobRow) -> Entry:
         last_cpu_id = max(1, part.cpus // part.node_count) - 1
         cpu_ids = f"0-{last_cpu_id}" if last_cpu_id else "0"
         extra = {name: count // part.node_count for name, count in part.total_extra().items()}
-        resources = f"CPU_IDs={cpu_ids} Mem={part.memory_bytes >> 20} GRES={','.join(format_extras(extra))}"
+        resources = (
+            f"CPU_IDs={cpu_ids} Mem={part.memory_bytes >> 20} GRES={','.join(format_extras(extra | line.gpu_part()))}"
+        )
         groups.setdefault(resources, []).extend(part.nodes)
-    total = ",".join(format_extras(line.total_extra())) or NONE
+    total = ",".join(format_extras(line.total_extra() | line.gpu_part(line.node_count))) or NONE
     node_lines = [f"  Nodes={compress_hosts(names)} {resources}" for resources, names in groups.items()]
     return [f"JOB_GRES={total}", *node_lines]
 

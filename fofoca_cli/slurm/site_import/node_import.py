@@ -13,6 +13,7 @@ from fofoca_cli.slurm.site_import.slurm_conf import DEFAULT_MEMORY, SlurmSite
 from node.base.notation.host_lists import compress_hosts
 
 MIB = 1 << 20
+SHARDS_MAX = 1000
 ALLOCATABLE_SHARE = 0.9
 """The part of RealMemory that a node which has not joined is assumed to offer. The host reserves the rest."""
 
@@ -60,6 +61,19 @@ def _missing_gpu_types(site: SlurmSite, joined: Mapping[str, NodeDocument]) -> I
             f"the GPU type {gpu_type} of {compress_hosts(names)} (these nodes offer too few GPUs of that type. "
             f'Set it in resources.extra in agent.toml, as in gpu = "{gpu_type}:nvidia.com/gpu")'
         )
+
+
+def add_shards(site: SlurmSite, settings: Settings) -> Iterator[Hazard]:
+    """Set the shards of each GPU, and yield the partitions whose nodes differ. Jobs already had to fit the smallest."""
+    for pairs in site.partitions:
+        name = pairs["partitionname"]
+        members = site.members.get(name)
+        groups = (group for group in site.nodes if members is None or not set(members).isdisjoint(group.names))
+        counts = {-(-group.shards // group.gpus) for group in groups if group.shards and group.gpus}
+        if counts:
+            settings["partition", name]["shards_per_gpu"] = count = min(max(counts), SHARDS_MAX)
+            if counts != {count}:
+                yield Hazard(f"partition {name}: the number of shards of some GPUs (each of its GPUs has {count})")
 
 
 def add_default_memory(

@@ -334,7 +334,7 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
     shards = sum(int(match[1]) for match in map(_GRES_SHARD.fullmatch, entries) if match)
     features = re.split(r"[,\s]+", pairs.get("feature", "") or pairs.get("features", ""))
     where = f"node {pairs['nodename']}"
-    if non_gpu_entries := [entry for entry in entries if entry and not _GRES_GPU.fullmatch(entry)]:
+    if non_gpu_entries := [entry for entry in entries if entry and not _is_gpu_or_shard(entry)]:
         site.skip(Hazard(f"{where}: gres={','.join(non_gpu_entries)} (generic resources other than GPUs)"))
     types = tuple((match[1], int(match[2] or 1)) for match in matches if match[1])
     return SlurmNodes(
@@ -346,6 +346,10 @@ def _nodes(site: SlurmSite, pairs: Mapping[str, str]) -> SlurmNodes:
         gpu_types=types,
         shards=shards,
     )
+
+
+def _is_gpu_or_shard(entry: str) -> bool:
+    return bool(_GRES_GPU.fullmatch(entry) or _GRES_SHARD.fullmatch(entry))
 
 
 def _merge_identical(nodes: Iterable[SlurmNodes]) -> list[SlurmNodes]:

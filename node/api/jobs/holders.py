@@ -26,7 +26,7 @@ _OF_JOB = (
 )  # fmt: skip
 _OF_REQUEST = (
     "kind", "cpu_milli", "memory_bytes", "extra", "time_limit_s", "priority", "partition", "partitions", "account",
-    "qos", "nodes", "tasks_per_node", "components", "array", "elements_have_ids", "tasks", "whole_node",
+    "qos", "nodes", "tasks_per_node", "components", "array", "elements_have_ids", "tasks", "whole_node", "gpu",
 )  # fmt: skip
 _OF_TASK = (
     "index", "job_id", "state", "node", "attempt", "frozen", "frozen_s", "frozen_unix_s", "started_unix_s",

@@ -13,6 +13,7 @@ from node.api.schema.job_schema import with_base_resources
 from scheduler.model.allocated import GPU
 from scheduler.model.array_rows import check_rows, columns_in, filled
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.gpus import GpuNeed
 from scheduler.model.job import JobSpec
 from scheduler.model.resize import resized
 from scheduler.model.row_sizes import joined, naming_row
@@ -30,6 +31,7 @@ _PARSERS: Mapping[str, Callable[[str], Any]] = {
     "cpu": parse_cpu,
     "memory": parse_size,
     "gpus": _parse_gpus,
+    "gpu_memory": lambda text: parse_size(text) if text.strip() else 0,
     "time": parse_duration,
 }
 
@@ -100,8 +102,11 @@ def _amounts(spec: JobSpec, row: int) -> dict[str, Any]:
 def _resized(spec: JobSpec, amounts: Mapping[str, Any]) -> JobSpec:
     extra = dict(amounts.get("gpus", ()))
     spec = resized(spec, cpu_milli=amounts.get("cpu"), memory_bytes=amounts.get("memory"), extra=extra)
+    if "gpu_memory" in amounts:
+        spec = replace(spec, gpu=GpuNeed(memory_bytes=amounts["gpu_memory"]))
     return replace(spec, time_limit_s=amounts.get("time", spec.time_limit_s))
 
 
 def _magnitude(spec: JobSpec) -> tuple[float, ...]:
-    return spec.request.memory_bytes, spec.request.cpu_milli, spec.request.get(GPU), spec.time_limit_s or 0
+    request = spec.request
+    return request.memory_bytes, request.cpu_milli, request.get(GPU), spec.gpu.memory_bytes, spec.time_limit_s or 0

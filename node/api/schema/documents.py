@@ -12,6 +12,7 @@ from node.api.schema.power_documents import NodePowerDocument
 from node.api.schema.step_documents import TaskStepsDocument
 from node.security.tokens import Role
 from scheduler.home.aliases import JobAlias
+from scheduler.model.gpus import NO_NEED, GpuNeed
 from scheduler.model.report import Withdrawal
 from scheduler.model.spec.gang import Gang, GangComponent
 from scheduler.model.spec.script_component import ScriptComponent
@@ -377,6 +378,7 @@ class AskedDocument(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tru
     script_tasks_per_node: int = 0
     retry_memory_bytes: int = 0
     max_failures: int = 0
+    gpu: GpuNeed = NO_NEED
     row_resources: dict[str, str] = msgspec.field(default_factory=dict)
     tmp_bytes: int = 0
     switches_max: int = 0

@@ -174,6 +174,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,
         retry_memory_bytes=spec.retry_memory_bytes,
         max_failures=spec.max_failures,
+        gpu=spec.gpu,
         row_resources=spec.rows.resources.templates if spec.rows is not None else {},
         tmp_bytes=spec.files.free_bytes,
         switches_max=switch_rule.domains_max if switch_rule else 0,

@@ -37,6 +37,7 @@ from node.containers.allocations.monitoring.conditions import Conditions
 from node.containers.allocations.monitoring.health import LOOPBACK, HealthChecker
 from node.containers.allocations.ranges.range_runner import RangeRunner
 from node.containers.allocations.removal import ContainerRemover
+from node.containers.allocations.resources.device_grants import ChosenGpus
 from node.containers.allocations.services import RunnerServices
 from node.containers.allocations.task_logs.last_lines import last_lines, with_last_lines
 from node.containers.allocations.task_logs.log_reading import LogReader
@@ -46,7 +47,6 @@ from node.containers.runtime.spec import ContainerSpec, without_unsupported
 from node.images.stack import ImageStack
 from node.network import repair
 from scheduler.executor.task_health import effective_check, uses_image_check
-from scheduler.model.allocated import has_all_gpus
 from scheduler.model.condition import AWAITING_GANG, HealthState
 from scheduler.model.events import ContainerEnded, ContainerEvent, ContainerStarted, ContainerUpdated
 from scheduler.model.job import JobSpec
@@ -547,7 +547,7 @@ class AllocationRunner:
             live.may_write = True
             spec = await allocation_spec(services, live.allocation, image)
             owner_mark = await services.ranges.base(live.allocation.owner)
-            spec = await services.devices.add(spec, job.request, all_gpus=has_all_gpus(job))
+            spec = await services.devices.add(spec, job.request, ChosenGpus.of(live.allocation))
             spec = services.limiter.dedicate(spec, job)
             await services.runtime.reserve(spec)
             if services.network is not None:
@@ -577,7 +577,7 @@ class AllocationRunner:
         job = live.allocation.spec
         devices = self._services.devices
         live.needs_epilog = True
-        await devices.assign(name, job.request, all_gpus=has_all_gpus(job))
+        await devices.assign(name, job.request, ChosenGpus.of(live.allocation))
         self.conditions.set(live.allocation.id, activity="running the node's prolog")
         try:
             await hooks.prolog(live.allocation, devices.gpu_numbers(name))

@@ -56,6 +56,7 @@ def slurm_variables(allocation: Allocation, node: str, cluster: str, cores: int 
         "CPUS_ON_NODE": cpus,
         "JOB_CPUS_PER_NODE": format_repeated_counts(node_cpus),
         "GPUS_ON_NODE": grant.get(GPU) or None,  # also on nodes that only count their GPUs
+        "SHARDS_ON_NODE": spec.gpu.shards or None,
         "TASKS_PER_NODE": format_repeated_counts(per_node),
         "SUBMIT_HOST": allocation.home,
         "JOB_PARTITION": spec.queueing.partition or ALL_NODES,

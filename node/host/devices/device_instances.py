@@ -48,6 +48,13 @@ class DeviceIdentity(msgspec.Struct, frozen=True):
     source: str
     uuid: str = ""
     files: frozenset[str] = frozenset()
+    is_shared: bool = False
+    """Whether the holder has only a part of the device."""
+
+    @property
+    def name(self) -> str:
+        """The name under which the scheduler knows the device."""
+        return self.uuid or "+".join(sorted(self.files)) or self.source
 
     def is_same(self, other: DeviceIdentity) -> bool:
         if self.uuid and other.uuid:

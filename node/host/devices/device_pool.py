@@ -1,17 +1,18 @@
 """Track which container has each device.
 
-Assignments are stored in a file, so that a restarted agent never assigns a device twice. They identify a device by its
-UUID and its files, because CDI names are positions that change whenever a GPU is added or removed.
+Assignments are stored in a file, so that a restarted agent never assigns a device twice. Only parts share a GPU.
+Assignments identify a device by its UUID and its files, because CDI names are positions that change whenever a GPU is
+added or removed.
 """
 
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
 import msgspec
 
-from node.host.devices.device_instances import DeviceIdentity, DeviceInstance, DevicesUnavailable, Instances
+from node.host.devices.device_instances import GPU, DeviceIdentity, DeviceInstance, DevicesUnavailable, Instances
 from node.host.durable_file import write_durably
 from node.host.errors import HostError
 
@@ -71,15 +72,21 @@ class DevicePool:
             self._owned[holder][name] = matches + absent
         self.unverified.discard(holder)
 
-    def acquire(self, holder: str, requested: Mapping[str, int]) -> dict[str, list[DeviceInstance]]:
+    def acquire(
+        self, holder: str, requested: Mapping[str, int], gpus: Sequence[str] = (), *, is_shared: bool = False
+    ) -> dict[str, list[DeviceInstance]]:
         """Assign devices to a container, or return the devices that it already has.
 
-        `requested` has the form of a job's request, in which `gpu` is the total over all types. This call blocks until
+        `requested` has the form of a job's request, in which `gpu` is the total over all types. `gpus` has the
+        names of the GPUs that the scheduler has chosen, which releases up to 0.10 did not do. This call blocks until
         the assignment is durable. Raises DevicesUnavailable if too few devices are free, and HostError if an assigned
         device is no longer configured.
         """
         if holder not in self._owned:
-            chosen = {name: self._choose(name, requested) for name in self.instances if requested.get(name)}
+            chosen = {GPU: [self._take_gpu(name, is_shared=is_shared) for name in gpus]} if gpus else {}
+            for name in self.instances:
+                if requested.get(name) and name not in chosen:
+                    chosen[name] = self._choose(name, requested)
             self._write({**self._owned, holder: chosen})
         return {name: [self._get(name, identity) for identity in held] for name, held in self._owned[holder].items()}
 
@@ -124,6 +131,15 @@ class DevicePool:
         if instance.withdrawal_reason:
             raise DevicesUnavailable(f"Cannot use {name} {instance.index}: {instance.withdrawal_reason}.")
         return instance
+
+    def _take_gpu(self, name: str, *, is_shared: bool) -> DeviceIdentity:
+        offered = (gpu.identity for gpu in self.instances.get(GPU, ()) if not gpu.withdrawal_reason)
+        gpu = next((identity for identity in offered if identity.name == name), None)
+        if gpu is None:
+            raise DevicesUnavailable(f"Cannot use the GPU {name}: it is no longer offered.")
+        if any(gpu.overlaps(other) and not (is_shared and other.is_shared) for _, other in self.held(GPU)):
+            raise DevicesUnavailable(f"Cannot use the GPU {name}: another container still has it.")
+        return msgspec.structs.replace(gpu, is_shared=is_shared)
 
     def _choose(self, name: str, requested: Mapping[str, int]) -> list[DeviceIdentity]:
         taken = [identity for _, identity in self.held(name)]

@@ -3,6 +3,7 @@
 from msgspec import UNSET, Struct, UnsetType
 from msgspec.structs import asdict
 
+from scheduler.model.gpus import NO_NEED, GpuNeed
 from scheduler.model.resources import Resources
 from scheduler.model.spec.part import Part
 
@@ -17,6 +18,7 @@ class RowResources(Part, frozen=True):
     memory: str = ""
     gpus: str = ""
     time: str = ""
+    gpu_memory: str = ""
 
     @property
     def templates(self) -> dict[str, str]:
@@ -41,6 +43,7 @@ class RowSize(Struct, frozen=True, kw_only=True, gc=False, omit_defaults=True):
     request: Resources
     limit: Resources
     time_limit_s: float | UnsetType | None = UNSET
+    gpu: GpuNeed = NO_NEED
 
 
 class RowSizes(Struct, frozen=True, gc=False, omit_defaults=True):

@@ -66,7 +66,6 @@ def test_tier_below_the_default_is_reported() -> None:
 def test_unsupported_scheduling_settings_are_reported() -> None:
     assert read_slurm_conf(CONF).not_taken == [
         "node gpu[1-2]: weight=10 (node ordering)",
-        "node gpu[1-2]: gres=shard:8 (generic resources other than GPUs)",
         "preempttype=preempt/partition_prio, preemptmode=OFF (preemption)",
     ]
 

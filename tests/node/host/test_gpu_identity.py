@@ -6,10 +6,14 @@ import os
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
-from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.containers.allocations.resources.device_grants import ChosenGpus, DeviceGrants
+from node.containers.allocations.resources.limit_policy import LimitPolicy
+from node.containers.allocations.resources.limiter import Limiter
 from node.containers.runtime.limits import AdditionalLimits
 from node.containers.runtime.spec import ContainerSpec
+from node.host.cgroups import device_memory
 from node.host.device_watch import DeviceWatch
 from node.host.devices import gpu_facts
 from node.host.devices.cdi import Device, read_kinds
@@ -17,6 +21,7 @@ from node.host.devices.device_instances import DevicesUnavailable, Instances, am
 from node.host.devices.device_pool import DevicePool
 from node.host.devices.nvidia_driver import DriverView, Gpu
 from scheduler.model.resources import Resources
+from scheduler.model.spec.limits import Limits
 
 SLICES = {
     **dict.fromkeys(("0:0", "MIG-a"), "nvidia0 nvidia-cap1 nvidia-cap2"),
@@ -258,3 +263,41 @@ def test_amd_gpu_is_withdrawn_during_a_reset(
     (amd / "power/runtime_status").write_text(status)
     monkeypatch.setattr(Path, "read_bytes", refuse_sensor)
     assert bool(host.read(host.device("renderD128"))) == is_offered
+
+
+async def start_on(grants: DeviceGrants, name: str, gpu: str, part_bytes: int = 0) -> ContainerSpec:
+    return await grants.add(ContainerSpec(name=name, argv=("true",)), Resources(1, 1), ChosenGpus((gpu,), part_bytes))
+
+
+async def test_only_parts_share_a_gpu_even_after_a_restart(host: Host) -> None:
+    grants = host.start_agent(host.describe(gpus(0, 1)))
+    await start_on(grants, "part", "GPU-1", part_bytes=5)
+    await start_on(grants, "whole", "GPU-0")
+    grants = host.start_agent(host.read())
+    second = await start_on(grants, "second", "GPU-1", part_bytes=7)
+    assert (files_of(second), dict(second.env)["FOFOCA_GPU_MEMORY_BYTES"]) == (["nvidia1"], "7")
+    await grants.release("part")
+    for gpu, part_bytes, reason in (
+        ("GPU-0", 5, "still has it"),
+        ("GPU-1", 0, "still has it"),
+        ("GPU-2", 0, "offered"),
+    ):
+        with pytest.raises(DevicesUnavailable, match=reason):
+            await start_on(grants, "refused", gpu, part_bytes)
+    with pytest.raises(DevicesUnavailable):
+        await start(grants, "unchosen")
+
+
+@pytest.mark.parametrize("has_dmem", [False, True])
+async def test_amd_gpu_is_shared_only_with_a_limit(host: Host, monkeypatch: pytest.MonkeyPatch, has_dmem: bool) -> None:
+    region = "drm/0000:03:00.0/vram"
+    monkeypatch.setattr(device_memory, "CAPACITY", host.root / "dmem.capacity")
+    device_memory.CAPACITY.write_text(f"{region} {64 << 30}\n")
+    (device,) = host.read(f"{host.device('renderD128')}+{host.device('kfd')}")["gpu"]
+    devices = [replace(device, bus="0000:03:00.0")]
+    grants = DeviceGrants(DevicePool(host.assignments, {"gpu": devices}), frozenset({"devices"}), has_dmem=has_dmem)
+    (gpu,) = grants.offered_gpus(devices, None)
+    assert gpu.is_shareable == gpu.has_memory_limit == has_dmem
+    spec = await start_on(grants, "part", gpu.id, part_bytes=1 << 30)
+    updated = await Limiter(LimitPolicy(), None, frozenset(), None).add(spec, Limits())
+    assert updated.limits.groups.device_memory == ((region, 1 << 30),) * has_dmem

@@ -8,17 +8,25 @@ import itertools
 import os
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from string import ascii_letters, digits
+from typing import NamedTuple
 
 import trio
 
 from node.containers.runtime.spec import ContainerSpec, Feature
+from node.host.cgroups.device_memory import memory_region
 from node.host.devices.cdi import Device, Edits, HostFile, is_library
 from node.host.devices.device_files import COMPUTE_GPU, is_slice, named
 from node.host.devices.device_instances import GPU, DeviceInstance, DevicesUnavailable, Instances, usable
 from node.host.devices.device_pool import DevicePool
+from node.host.devices.gpu_offer import offered_gpus
+from node.host.devices.nvidia_driver import DriverView
+from scheduler.model.allocated import has_all_gpus
+from scheduler.model.gpus import NO_NEED, Gpu
 from scheduler.model.resources import Resources
+from scheduler.model.task import Allocation
 
 VENDOR_VARIABLES = {
     "nvidia": ("CUDA_VISIBLE_DEVICES",),
@@ -33,6 +41,7 @@ ROCm applies CUDA_VISIBLE_DEVICES to the result of ROCR_VISIBLE_DEVICES, so an A
 GPU_SELECTORS = frozenset({*VENDOR_VARIABLES[""], "HIP_VISIBLE_DEVICES", "GPU_DEVICE_ORDINAL"})
 """A task with GPUs does not inherit these variables, because they refer to the GPUs of the submitter's host."""
 NO_SPEC = "Cannot give GPUs to an image: this node has no CDI spec. Run `fofoca node check` there."
+PART_VARIABLE = "FOFOCA_GPU_MEMORY_BYTES"
 LIBRARY_PATH = "LD_LIBRARY_PATH"
 DRIVER_ROOT = "/opt/fofoca-driver"
 """The directory below which a container has a second copy of the driver's libraries, and no others.
@@ -42,15 +51,38 @@ replace those that a program bundles.
 """
 
 
+class ChosenGpus(NamedTuple):
+    """The scheduler's choice for a task. Without `names`, the pool chooses the requested GPUs, or all of them."""
+
+    names: tuple[str, ...] = ()
+    part_bytes: int = 0
+    wants_all: bool = False
+
+    @classmethod
+    def of(cls, allocation: Allocation) -> ChosenGpus:
+        if allocation.spec.gpu != NO_NEED and not allocation.gpus:
+            raise DevicesUnavailable("Cannot provide the requested GPU memory: this node has chosen no GPU.")
+        return cls(allocation.gpus, allocation.gpu_part_bytes, has_all_gpus(allocation.spec))
+
+
+UNCHOSEN = ChosenGpus()
+
+
 class DeviceGrants:
-    """Assigns the devices of a pool. `check_gpus` brings the states of the GPUs up to date."""
+    """Assigns the devices of a pool. `check_gpus` brings the states of the GPUs up to date.
+
+    `has_dmem` is whether the containers' cgroups can limit device memory.
+    """
 
     def __init__(
         self,
         pool: DevicePool,
         features: frozenset[Feature],
         check_gpus: Callable[[], Awaitable[None]] = trio.lowlevel.checkpoint,
+        *,
+        has_dmem: bool = False,
     ) -> None:
+        self._has_dmem = has_dmem
         self._pool = pool
         self._check_gpus = check_gpus
         self._isolated = "devices" in features
@@ -60,9 +92,9 @@ class DeviceGrants:
         """
         self._lock = trio.Lock()
 
-    async def add(self, spec: ContainerSpec, request: Resources, *, all_gpus: bool = False) -> ContainerSpec:
-        """Assign exclusive devices to a container, and return the spec with them added. Raises HostError on failure."""
-        assigned = await self.assign(spec.name, request, all_gpus=all_gpus)
+    async def add(self, spec: ContainerSpec, request: Resources, gpus: ChosenGpus = UNCHOSEN) -> ContainerSpec:
+        """Assign devices to a container, and return the spec with them added. Raises HostError on failure."""
+        assigned = await self.assign(spec.name, request, gpus)
         if not assigned:
             return spec
         has_host_software = not self._isolated or (spec.host_folders is not None and spec.host_folders.system)
@@ -77,6 +109,11 @@ class DeviceGrants:
             raise DevicesUnavailable(f"Cannot use the assigned devices: {missing} is missing on this node.")
         submitted = {name: value for name, value in spec.env if GPU not in assigned or name not in GPU_SELECTORS}
         env = {**submitted, **dict(edits.env), **self._device_variables(assigned, spec)}
+        if gpus.part_bytes:
+            env[PART_VARIABLE] = str(gpus.part_bytes)
+            if region := self._memory_region(assigned[GPU][0]):
+                groups = replace(spec.limits.groups, device_memory=((region, gpus.part_bytes),))
+                spec = replace(spec, limits=replace(spec.limits, groups=groups))
         if not self._isolated:
             return replace(spec, env=tuple(env.items()))
         files = edits.files
@@ -98,17 +135,24 @@ class DeviceGrants:
             return spec
         return replace(spec, env=tuple((name, value) for name, value in spec.env if name not in GPU_SELECTORS))
 
-    async def assign(self, container: str, request: Resources, *, all_gpus: bool) -> Instances:
+    async def assign(self, container: str, request: Resources, gpus: ChosenGpus) -> Instances:
         """Assign devices to a container, or return those that it already has. Raises HostError on failure."""
         requested = dict(request.extra)
-        if (all_gpus or requested.get(GPU)) and self._pool.instances.get(GPU):
+        if (gpus.names or gpus.wants_all or requested.get(GPU)) and self._pool.instances.get(GPU):
             await self._check_gpus()
-        if all_gpus:
+        if gpus.wants_all:
             requested[GPU] = max(requested.get(GPU, 0), len(usable(self._pool.instances).get(GPU, ())))
-        if not any(requested.get(name) for name in self._pool.instances):
+        if not gpus.names and not any(requested.get(name) for name in self._pool.instances):
             return {}
         async with self._lock:
-            return await trio.to_thread.run_sync(self._pool.acquire, container, requested)
+            acquire = partial(self._pool.acquire, container, requested, gpus.names, is_shared=gpus.part_bytes > 0)
+            return await trio.to_thread.run_sync(acquire)
+
+    def offered_gpus(self, devices: Sequence[DeviceInstance], driver: DriverView | None) -> tuple[Gpu, ...]:
+        return offered_gpus(devices, driver, partial(self.holders_of, GPU), lambda gpu: bool(self._memory_region(gpu)))
+
+    def _memory_region(self, gpu: DeviceInstance) -> str:
+        return memory_region(gpu.bus) if self._has_dmem else ""
 
     async def check_after_failure(self, container: str) -> None:
         """Check the GPUs of a failed container, so that their errors reach the scheduler before its result."""
