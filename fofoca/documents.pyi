@@ -577,6 +577,12 @@ class GpuDocument(TypedDict):
     memory_bytes: int | None
     power_watts: float | None
     processes: int | None
+    tasks: list[GpuTaskDocument]
+
+class GpuTaskDocument(TypedDict):
+    job: int | None
+    index: int | None
+    part_bytes: int
 
 class GpuNeedDocument(TypedDict):
     memory_bytes: NotRequired[int]

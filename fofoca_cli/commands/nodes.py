@@ -12,6 +12,7 @@ from fofoca.documents import (
     AmountsDocument,
     AskedDocument,
     GpuDocument,
+    GpuTaskDocument,
     MemberDocument,
     NodeDocument,
     NodeReservationDocument,
@@ -189,7 +190,7 @@ def print_gpus(agents: Agents, node: NodeDocument) -> None:
     with suppress(ApiProblem):  # The node has just failed, or runs release 0.10.
         if gpus := agents.list_node_gpus(node["name"]).json():
             print()
-            head = ["GPU", "TYPE", "STATE", "BUSY", "MEMORY", "USED", "POWER", "PROCESSES", "NOTE"]
+            head = ["GPU", "TYPE", "STATE", "BUSY", "MEMORY", "USED", "POWER", "PROCESSES", "TASKS", "NOTE"]
             output.print_table(head, map(_gpu_row, gpus))
 
 
@@ -202,7 +203,12 @@ def _gpu_row(gpu: GpuDocument) -> list[Any]:
         (gpu["processes"], str),
     ]
     cells = ("" if value is None else format_value(value) for value, format_value in measurements)
-    return [gpu["index"], gpu["type"], gpu["state"], *cells, gpu["reason"]]
+    return [gpu["index"], gpu["type"], gpu["state"], *cells, ", ".join(map(_gpu_task, gpu["tasks"])), gpu["reason"]]
+
+
+def _gpu_task(task: GpuTaskDocument) -> str:
+    name = "other" if task["index"] is None else f"{task['job']}.{task_label(task['index'])}"
+    return f"{name} ({output.size(task['part_bytes'])})" if task["part_bytes"] else name
 
 
 def _print_first_rows(head: list[str], rows: list[list[Any]], width: int) -> None:

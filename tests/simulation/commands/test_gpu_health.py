@@ -108,6 +108,8 @@ def test_cordoned_gpu_keeps_its_task_and_gets_no_new_one(shell: Shell, gpus: Gpu
     waiting = shell.submit("--image", "busybox", "--gpus", "2", "--", "serve")
     shell.advance(30)
     assert (states(shell), [run.attempt for run in shell.running(running)]) == (["cordoned", "free"], [1])
+    assert f"{running}.0 cordoned by admin: noisy fan" in " ".join(other.output("fofoca node show n1").split())
+    assert "other cordoned by" in " ".join(other.with_token("ana").output("fofoca node show n1").split())
     assert "noisy fan" in other.output("fofoca node ls --wide")
     assert "withdrawn a GPU" not in other.run("fofoca cluster").out
     reason = "gres/gpu(IDX:0)(cordoned by admin: noisy fan)"
@@ -120,6 +122,7 @@ def test_cordoned_gpu_keeps_its_task_and_gets_no_new_one(shell: Shell, gpus: Gpu
     assert not shell.running(waiting)
     other.output("fofoca node uncordon n1 --gpu GPU-0")
     shell.wait_for_task(waiting, "running")
+    shell.advance(5)
     assert other.output("sinfo -Rh") == ""
     events = shell.output("fofoca events --kind device")
     assert "gpu 0 is withdrawn: cordoned by admin: noisy fan" in events
