@@ -579,16 +579,16 @@ class GpuDocument(TypedDict):
     processes: int | None
     tasks: list[GpuTaskDocument]
 
-class GpuTaskDocument(TypedDict):
-    job: int | None
-    index: int | None
-    part_bytes: int
-
 class GpuNeedDocument(TypedDict):
     memory_bytes: NotRequired[int]
     milli: NotRequired[int]
     type: NotRequired[str]
     shards: NotRequired[int]
+
+class GpuTaskDocument(TypedDict):
+    job: int | None
+    index: int | None
+    part_bytes: int
 
 class GrantDocument(TypedDict):
     node: str

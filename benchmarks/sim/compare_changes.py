@@ -19,6 +19,7 @@ from random import Random
 from tempfile import TemporaryDirectory
 
 from benchmarks.sim.site_week import MONDAY_UNIX_S, WEEK_S, write_site
+from fofoca_cli.sim.cluster_files import parse_files
 from fofoca_cli.sim.compare_sides import load_sides
 from sim.planning.compare import (
     ClusterComparison,
@@ -112,16 +113,14 @@ def check_verdicts(directory: Path, jobs: int, seed: int) -> int:
     before = None
     reversals = 0
     for title, changes in CHANGES.items():
-        sides = load_sides(
-            f"{directory}/slurm.conf,{directory}/assoc", after=None, changes={"set": changes}, report=None
-        )
+        (sides,) = load_sides(parse_files(f"{directory}/slurm.conf,{directory}/assoc"), None, [{"set": changes}])
         scenarios = [sides.study.past(source), sides.study.future(source)]
         before = before or _on_agents(scenarios[0])
         after = _on_agents(scenarios[1])
         for engine in (FOFOCA_QUEUE, FAST_QUEUE):
             first, second = on_common_engine(scenarios, engine)
             if second.engine is engine:
-                reversals += _count_reversed(title, compare_clusters(first, second), before, after)
+                reversals += _count_reversed(title, compare_clusters([first, second])[0], before, after)
     return reversals
 
 

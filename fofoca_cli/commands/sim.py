@@ -18,11 +18,10 @@ from fofoca_cli.sim.what_if import what_if
 from fofoca_cli.sim.worlds import gossip, world
 
 SECTIONS = {
-    "What would this change do?": ("compare", "overcommit", "site"),
-    "What should we buy?": ("plan", "size"),
-    "Will this fit?": ("what-if", "rush"),
-    "Replays and their inputs": ("run", "sweep", "snapshot", "model"),
-    "Tools for Fofoca's developers": ("gossip", "world"),
+    "Plan capacity": ("compare", "plan", "what-if", "snapshot"),
+    "Short forms of compare and plan": ("overcommit", "sweep", "size"),
+    "Single replays and imports": ("run", "site"),
+    "Models and tests that need no history": ("model", "rush", "gossip", "world"),
 }
 
 

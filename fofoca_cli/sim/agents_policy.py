@@ -4,7 +4,6 @@ import sys
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-import click
 lazy from msgspec.structs import replace
 
 from fofoca_cli.support.exit_codes import CommandError
@@ -29,6 +28,7 @@ lazy from sim.planning.cluster import NodeType
 lazy from sim.planning.node_fit import oversized_jobs
 lazy from sim.planning.scenario import Scenario, partition_members
 lazy from sim.replay.agents_queue import AgentsQueue
+lazy from sim.replay.engines import PLANNER
 lazy from sim.replay.job_resolver import NOT_REQUEUED, TOO_LARGE, UNEQUAL_SHARES
 lazy from sim.replay.jobs import AGENTS
 lazy from sim.replay.workload import peak_processors
@@ -40,13 +40,6 @@ lazy from sim.traces.batch_trace import BatchTrace
 EXPECTED = "The file must contain a JSON list, as printed by `fofoca settings show --json`."
 NO_MEMORY_DATA = "the trace has no memory data, so node memory is ignored"
 Settings = Sequence[tuple[str, "AnySetting"]]
-
-
-settings_option = click.option(
-    "--settings",
-    metavar="FILE.json",
-    help="Partitions, accounts, shares and limits, as printed by `fofoca settings show --json`.",
-)
 
 
 def read_settings(path: str | None) -> Settings:
@@ -94,9 +87,12 @@ def print_validation(validation: Validation) -> None:
 def validate_recorded_cluster(scenario: Scenario) -> Validation:
     """Print and return the validation for a command that varies the cluster's size.
 
-    Without a cluster, the pool has the peak number of processors that the trace records as being in use.
+    Without a cluster, the pool has the peak number of processors in use. It cannot reproduce the waits for GPUs.
     """
     work = scenario.source.workload
+    if scenario.cluster is None and work.recorded_waits_s and any(job.gpus for job in work.details):
+        print("validation: unknown. To validate a replay of GPU jobs, add the cluster that ran them.", file=sys.stderr)
+        return compare_waits(work, ())
     if not work.recorded_waits_s:
         return compare_waits(work, ())
     if scenario.cluster is None or scenario.processors < max(work.needs):
@@ -119,27 +115,16 @@ def record_dropped_jobs(counts: Mapping[str, int], findings: Findings) -> None:
             findings.leave_out(f"rejected by the settings: {reason}", count)
 
 
-def note_ignored_requests(source: BatchTrace, policies: Sequence[str], nodes_option: str, *, on_nodes: bool) -> None:
-    """Record which requests of the jobs have no effect, because they make a cluster appear larger than it is.
-
-    `nodes_option` is the command's option that describes nodes, and `on_nodes` is true if it was given.
-    """
-    jobs = source.workload.details
-    recorded = {"memory": source.knows_memory, "GPUs": any(job.gpus for job in jobs)}
+def note_ignored_requests(scenario: Scenario, nodes_option: str, findings: Findings) -> None:
+    """Record which requests a pool of processors ignores. `nodes_option` is the option that describes nodes."""
+    source = scenario.source
+    recorded = {"memory": source.knows_memory, "GPUs": any(job.gpus for job in source.workload.details)}
     ignored = " and ".join(name for name, is_recorded in recorded.items() if is_recorded)
-    pooled = [policy for policy in policies if policy != AGENTS or not on_nodes]
-    if ignored and pooled:
-        source.bad.assume(
-            f"--policy {','.join(pooled)} counts only processors here and ignores the jobs' {ignored}, so the cluster "
+    if ignored and (scenario.cluster is None or scenario.engine is PLANNER):
+        findings.assume(
+            f"--policy {scenario.policy} counts only processors here and ignores the jobs' {ignored}, so the cluster "
             f"may be too small; use --policy {AGENTS} with {nodes_option} to include all resources"
         )
-    if on_nodes and _lacks_memory_data(source):
-        source.bad.assume(NO_MEMORY_DATA)
-
-
-def _lacks_memory_data(source: BatchTrace) -> bool:
-    """Return whether the file has no memory data, as opposed to data that Slurm's configuration makes irrelevant."""
-    return not source.knows_memory and MEMORY_IGNORED not in source.bad.assumed
 
 
 def note_unused_nodes(scenario: Scenario, findings: Findings) -> None:
@@ -203,7 +188,7 @@ def applicable_settings(source: BatchTrace, settings: Settings, findings: Findin
         settings = [(name, value) for name, value in settings if not isinstance(value, Reservation)]
     if settings and not source.workload.details:
         findings.assume("the trace has no user names, so users are named u1, u2, ... by their numbers")
-    if on_nodes and _lacks_memory_data(source):
+    if on_nodes and not source.knows_memory and MEMORY_IGNORED not in source.bad.assumed:
         findings.assume(NO_MEMORY_DATA)
     undefined = undefined_names(source, settings)
     if undefined:

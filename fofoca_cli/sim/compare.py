@@ -10,6 +10,7 @@ from contextlib import contextmanager
 from dataclasses import replace
 from math import isfinite
 from operator import itemgetter
+from typing import Any
 
 import click
 
@@ -17,27 +18,32 @@ from fofoca_cli.output import bar, duration, print_json, print_table
 from fofoca_cli.progress import progress_line
 from fofoca_cli.sim.agents_policy import note_split_jobs, note_unused_nodes, print_validation, record_dropped_jobs
 from fofoca_cli.sim.changes import Changes, Study, change_options
-from fofoca_cli.sim.inputs import ANY_SIZE, findings_document, format_findings, print_findings, strict_option
+from fofoca_cli.sim.cluster_files import ClusterFiles, cluster_options
+from fofoca_cli.sim.inputs import (
+    ANY_SIZE,
+    findings_document,
+    format_findings,
+    json_option,
+    mapping_option,
+    print_findings,
+    report_option,
+    strict_option,
+)
 from fofoca_cli.sim.period import period_options, select_period
 from fofoca_cli.sim.plan import PROGRESS_S
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.support import connect, exit_codes
 from fofoca_cli.support.exit_codes import CommandError
-lazy from fofoca_cli.sim.compare_sides import load_sides, with_recorded_accounts
+lazy from fofoca_cli.sim.compare_sides import Sides, load_sides, with_recorded_accounts
+lazy from fofoca_cli.sim.description import Description
+lazy from scheduler.model.config import PLACEMENT_POLICIES
 lazy from sim.planning.compare import ClusterComparison, compare_clusters, on_common_engine
-lazy from sim.planning.compare_report import (
-    affected_jobs,
-    comparison_document,
-    comparison_report,
-    describe_size,
-    method,
-    question,
-    summary_tables,
-)
+lazy from sim.planning.compare_report import Advice, comparison_advice, describe_size, method
+lazy from sim.planning.ranking import rank_placements
 lazy from sim.planning.scenario import Scenario
-lazy from sim.planning.verdict import verdict_of
 lazy from sim.purchase.offers import parse_offer
 lazy from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
+lazy from sim.text_files import Findings
 lazy from sim.traces.batch import MEMORY_IGNORED, SlurmRules, read_batch
 lazy from sim.traces.batch_trace import BatchTrace
 
@@ -46,7 +52,7 @@ REFRESH_S = 0.5
 
 @click.command(short_help="Show who gains and loses from a change.")
 @click.argument("history", metavar="TRACE")
-@click.argument("before", metavar="BEFORE")
+@cluster_options
 @click.argument("after", required=False, metavar="[AFTER]")
 @change_options()
 @click.option("--node-type", "type_texts", multiple=True, metavar="NAME:cpu=64,memory=256G",
@@ -60,39 +66,36 @@ REFRESH_S = 0.5
     help="Cost of keeping one node on for an hour. The result then states the cost or the saving.")  # fmt: skip
 @click.option("--energy-price", type=click.FloatRange(0), nargs=2, default=(0, 0), metavar="PRICE WATTS",
     help="Price of a kWh and the power of an idle node, which add to --node-hour-price.")  # fmt: skip
-@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE.")
+@mapping_option
 @strict_option
-@click.option("--json", "as_json", is_flag=True, help="Print all groups and affected jobs as one JSON document.")
-@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report.")
+@json_option
+@report_option
 @connect.connection_options
 def compare(
-    history: str,
-    before: str,
+    files: ClusterFiles,
     after: str | None,
     changes: Changes,
     type_texts: Sequence[str],
-    since: str | None,
-    until: str | None,
-    runs: int,
-    engine: str,
     node_hour_price: float,
     energy_price: tuple[float, float],
-    mapping: str | None,
-    strict: bool,
     as_json: bool,
     report: str | None,
+    runs: int,
+    engine: str,
+    **history: Any,
 ) -> None:
     """Replay the jobs of TRACE before and after a change, and show which users and jobs gain or lose.
 
-    A side is a slurm.conf, a cluster file, a snapshot, or `live` for the running cluster, which is only read. After
-    commas, add a settings file, or the associations and QOS from `sacctmgr --parsable2 show`. AFTER uses the files of
-    BEFORE that it does not replace. BEFORE is the cluster that ran the jobs, and the options change only AFTER.
+    CLUSTER ran the jobs. AFTER is a second cluster in the same form, and uses the files of CLUSTER that it does not
+    replace. The options change only AFTER. With --placement all, or with several policies after commas, the command
+    ranks the placement policies. The exit code is 2 if the replay cannot tell, or if a ratio is not safe.
 
     \b
     fofoca sim compare DUMP today.conf proposed.conf --report change.html
     fofoca sim compare DUMP nodes.toml,today.json proposed.json
     fofoca sim compare DUMP live --set user/ana resources_max=cpu=64
     fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
+    fofoca sim compare DUMP slurm.conf --placement all
     """
     if after is None and not changes:
         raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
@@ -103,41 +106,71 @@ def compare(
     if not isfinite(hourly_price):
         raise CommandError("A price is not a finite number. Use values such as --energy-price 0.25 150.")
     check_writable("--report", report)
-    sides = load_sides(before, after, changes, report, [parse_offer(text, needs_price=False) for text in type_texts])
-    descriptions = [sides.study.recorded, sides.study.proposed]
+    placement = changes.get("placement", "")
+    names = PLACEMENT_POLICIES if placement == "all" else list(dict.fromkeys(placement.split(",")))
+    others = {name: value for name, value in changes.items() if name != "placement"}
+    alternatives = [others, *(others | {"placement": name} for name in names)] if names[1:] else [changes]
+    sides = load_sides(files, after, alternatives, [parse_offer(text, needs_price=False) for text in type_texts])
+    comparisons, findings = compare_sides(sides, read_history(sides[0], **history), runs, engine)
+    comparison = replace(comparisons[0], node_hour_price=hourly_price, new_nodes=_prices(sides[0].study))
+    before, after = (
+        f"{files} ({describe_size(comparison.past)})",
+        f"{sides[0].after} ({describe_size(comparison.future)})",
+    )
+    if names[1:]:
+        advice = rank_placements(comparison, dict(zip(names, comparisons[1:], strict=True)))
+    else:
+        advice = comparison_advice(comparison, before, after)
+    advice.document.update(before=str(files), after=sides[0].after)
+    present(advice, findings, as_json, report)
+
+
+def read_history(sides: Sides, history: str, since: str | None, until: str | None, **options: Any) -> BatchTrace:
     rules = SlurmRules(sides.study.recorded.slurm.cluster_name)
-    source = select_period(read_batch(history, ANY_SIZE, strict=strict, mapping=mapping, slurm=rules), since, until)
-    first, second = _scenarios(source, sides.study, engine)
-    findings = [source.bad, *(description.findings for description in descriptions)]
-    cores = [side.physical_cores(scenario) for side, scenario in zip(descriptions, (first, second), strict=True)]
+    return select_period(read_batch(history, ANY_SIZE, slurm=rules, **options), since, until)
+
+
+def compare_sides(
+    sides: Sequence[Sides], source: BatchTrace, runs: int, engine: str
+) -> tuple[list[ClusterComparison], list[Findings]]:
+    """Compare each future with the recorded cluster. Print and return the diagnostics."""
+    studies = [side.study for side in sides]
+    descriptions = [studies[0].recorded, *(study.proposed for study in studies)]
+    scenarios = _scenarios(source, descriptions, studies, engine)
+    cores = [side.physical_cores(scenario) for side, scenario in zip(descriptions, scenarios, strict=True)]
+    replays = runs * len({scenarios.index(scenario) for scenario in scenarios})
     try:
-        with _progress(2 * runs, len(first.source.workload)) as progress:
-            comparison = compare_clusters(first, second, runs, progress=progress, physical_cores=cores)
-        gaps = sides.study.gaps(first, second)
-        comparison = replace(comparison, change=sides.change, not_simulated=gaps, node_hour_price=hourly_price)
-        comparison = replace(comparison, new_nodes=_prices(sides.study))
-        verdict = verdict_of(comparison)
+        with _progress(replays, len(source.workload)) as progress:
+            comparisons = compare_clusters(scenarios, runs, progress, cores)
     except KeyboardInterrupt:
-        raise CommandError("The comparison was interrupted. Fewer --runs are faster.", exit_codes.INTERRUPTED) from None
-    record_dropped_jobs(comparison.rejected_by_both, first.source.bad)
+        raise CommandError("The comparison was interrupted. --since makes it faster.", exit_codes.INTERRUPTED) from None
+    findings = [source.bad, *(description.findings for description in descriptions[:2])]
+    record_dropped_jobs(comparisons[0].rejected_by_both, source.bad)
     print_findings(*findings, rows="jobs")
-    print_validation(comparison.validation)
-    before = f"{sides.before} ({describe_size(first)})"
-    after = f"{sides.after} ({describe_size(second)})"
+    print_validation(comparisons[0].validation)
+    return [
+        replace(comparison, change=side.change, not_simulated=side.study.gaps(comparison.past, comparison.future))
+        for side, comparison in zip(sides, comparisons, strict=True)
+    ], findings
+
+
+def present(advice: Advice, findings: Sequence[Findings], as_json: bool, report: str | None) -> None:
+    """Print the advice and write its report. Raises SimulationError afterwards if its verdict is not an answer."""
     if report is not None:
         with open_result(report) as out:
-            out.write(comparison_report(comparison, verdict, before, after, format_findings(*findings, rows="jobs")))
+            out.write(advice.page(format_findings(*findings, rows="jobs")))
     if as_json:
-        print_json(
-            {
-                "before": sides.before,
-                "after": sides.after,
-                **comparison_document(comparison, verdict),
-                **findings_document(*findings),
-            }
-        )
+        print_json({**advice.document, **advice.verdict.document(), **findings_document(*findings)})
     else:
-        _print(comparison, verdict.text, before, after)
+        print("\n".join(advice.lines))
+        for table in advice.tables:
+            print()
+            if table.rows:
+                print_table([column.upper() for column in (table.title, *table.columns[1:])], table.rows)
+            else:
+                print(f"{table.title}: none exceeds the noise.")
+        print(f"\n{method(advice.comparison)}")
+    advice.verdict.require_answer()
 
 
 def _prices(study: Study) -> list[tuple[float, float]]:
@@ -146,11 +179,13 @@ def _prices(study: Study) -> list[tuple[float, float]]:
     return [prices[name] for count, _, name in additions if name in prices for _ in range(int(count))]
 
 
-def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
+def _scenarios(
+    source: BatchTrace, descriptions: Sequence[Description], studies: Sequence[Study], engine: str
+) -> list[Scenario]:
     """Return the history on each cluster, and record the assumptions."""
     source.bad.check_share()
     source.bad.assume("the nodes are empty before the first job, and no user has any past fair-share usage")
-    descriptions = with_recorded_accounts([study.recorded, study.proposed], source)
+    descriptions = with_recorded_accounts(descriptions, source)
     scenarios = []
     for description in descriptions:
         scenario = description.scenario(source)
@@ -158,10 +193,10 @@ def _scenarios(source: BatchTrace, study: Study, engine: str) -> list[Scenario]:
             description.findings.assume(MEMORY_IGNORED)
             scenario = scenario._replace(source=source.without_memory())
         scenarios.append(scenario)
-    scenarios[1] = study.changed(scenarios[1])
-    past, future = (scenario._replace(settings=sorted(scenario.settings, key=itemgetter(0))) for scenario in scenarios)
-    if past == future:
-        study.proposed.findings.assume("the simulated nodes and settings are the same as before")
+    scenarios[1:] = map(Study.changed, studies, scenarios[1:])
+    past, *futures = (side._replace(settings=sorted(side.settings, key=itemgetter(0))) for side in scenarios)
+    if futures == [past]:
+        descriptions[1].findings.assume("the simulated nodes and settings are the same as before")
     for description, scenario in zip(descriptions, scenarios, strict=True):
         assert scenario.cluster is not None
         note_split_jobs(scenarios[0].source, scenario.cluster.types)
@@ -215,16 +250,3 @@ def _progress(replays: int, jobs: int) -> Iterator[Callable[[int, int], None]]:
         finally:
             finished.set()
             thread.join()
-
-
-def _print(comparison: ClusterComparison, headline: str, before: str, after: str) -> None:
-    print(f"Before: {before}\nAfter:  {after}\n\n{question(comparison)} {headline}")
-    for line in affected_jobs(comparison):
-        print(line)
-    for table in summary_tables(comparison):
-        print()
-        if table.rows:
-            print_table([column.upper() for column in (table.title, *table.columns[1:])], table.rows)
-        else:
-            print(f"{table.title}: none exceeds the noise.")
-    print(f"\n{method(comparison)}")

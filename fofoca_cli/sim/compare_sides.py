@@ -1,119 +1,65 @@
 """Read the two sides of `fofoca sim compare`."""
 
 import copy
-import re
 from collections.abc import Sequence
-from pathlib import Path
 from typing import NamedTuple
 
 lazy from msgspec.structs import replace
 
 from fofoca_cli.sim.changes import Changes, Study, begin_study, describe_changes
+from fofoca_cli.sim.cluster_files import ClusterFiles, parse_files
 from fofoca_cli.sim.compare_builtin import with_builtin_scheduler
 from fofoca_cli.sim.compare_gaps import describe_differences
 from fofoca_cli.sim.description import Description
 from fofoca_cli.sim.loader import TABLES_IGNORED, load_description
-from fofoca_cli.sim.progress import is_same_file
 from fofoca_cli.support.exit_codes import CommandError
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.setting_checks import check_setting
 from scheduler.model.settings import Account, AnySetting, Association, Partition
 from scheduler.placement.fit import first_unmet
 from scheduler.settings.job_policy import NODE
-from sim.planning.live_snapshot import SNAPSHOT_BYTES_MAX
 from sim.purchase.offers import Offer
-from sim.text_files import read_text
 from sim.traces.batch import NO_RULES
 from sim.traces.batch_trace import BatchTrace
-
-LIVE = "live"
-HEADER_LINES_MAX = 10
-"""The header of a table can follow a title."""
-_FILE_KINDS = {"cluster": "the nodes", "settings": "settings", "assoc": "associations", "qos": "QOS"}
 
 
 class Sides(NamedTuple):
     study: Study
-    before: str
     after: str
     change: str
     """The difference between the sides, in words."""
 
 
 def load_sides(
-    before: str, after: str | None, changes: Changes, report: str | None, offers: Sequence[Offer] = ()
-) -> Sides:
-    """Read both sides. Raises CommandError if one is invalid, or if `report` would overwrite one of their files."""
-    before_files = _files_of(before)
-    if "cluster" not in before_files:
-        raise CommandError(f"{before} describes no nodes. Add a cluster, as in cluster.toml,{before} or live,{before}.")
-    after_files = before_files if after is None else before_files | _files_of(after)
-    for path in (*before_files.values(), *after_files.values()):
-        if report is not None and is_same_file(path, report):
-            raise CommandError(f"--report: Cannot write {report}, because it is an input. Choose another name.")
-    first = _load(before_files)
-    if after_files == before_files:
+    before: ClusterFiles, after: str | None, alternatives: Sequence[Changes], offers: Sequence[Offer] = ()
+) -> list[Sides]:
+    """Read both sides, and apply each set of changes to the second. Raises CommandError if a side is invalid."""
+    if before.cluster is None:
+        raise CommandError("There is no cluster. Specify the one that ran the jobs, such as slurm.conf or live.")
+    files = parse_files(after).replacing(before)
+    first = load_description(before, as_operated=True)
+    if files == before:
         second = first._replace(findings=copy.deepcopy(first.findings))
     else:
-        second = _load(after_files)
-        if _is_cluster_file(second) and not _is_cluster_file(first) and "settings" not in after_files:
+        second = load_description(files, as_operated=True)
+        if _is_cluster_file(second) and not _is_cluster_file(first) and not files.settings:
             second = _with_inherited_rules(second, first)
-    has_same_file = "settings" in before_files and before_files["settings"] == after_files["settings"]
+    has_same_file = before.settings and before.settings == files.settings
     if has_same_file and second.replaced_settings and dict(second.replaced_settings) != dict(first.replaced_settings):
-        gap = f"the settings in {after_files['cluster']} ({after_files['settings']} replaces them)"
+        gap = f"the settings in {files.cluster} ({files.settings} replaces them)"
         second = second._replace(not_simulated=(*second.not_simulated, gap))
     first.findings.path = "before"
     second.findings.path = "after"
-    phrases = describe_changes(changes)
-    change = ", ".join([*describe_differences(first, second), *phrases]) or "the same nodes and settings"
-    study = begin_study(first, changes, second, offers)
-    first, second = with_builtin_scheduler([first, study.proposed])
-    after_name = ",".join(after_files.values())
-    if phrases:
-        after_name += f" with {', '.join(phrases)}"
-    return Sides(study._replace(recorded=first, proposed=second), before, after_name, change)
-
-
-def _files_of(side: str) -> dict[str, str]:
-    """Return the files of a side by their kind."""
-    files: dict[str, str] = {}
-    for path in [side] if Path(side).is_file() else filter(None, side.split(",")):
-        kind = _kind_of(path)
-        if kind in files:
-            raise CommandError(f"Both {files[kind]} and {path} describe {_FILE_KINDS[kind]}. Use one on each side.")
-        files[kind] = path
-    return files
-
-
-def _kind_of(path: str) -> str:
-    if path == LIVE or Path(path).is_fifo():  # A pipe can be read only once.
-        return "cluster"
-    text = read_text(path, SNAPSHOT_BYTES_MAX).lstrip()
-    if re.match(r"\[\s*[{\]]", text):
-        return "settings"
-    if text.startswith("{"):
-        return "cluster"
-    for line in text.splitlines()[:HEADER_LINES_MAX]:
-        if "=" in line or "#" in line:
-            continue
-        columns = {column.strip('" ') for column in re.split(r"[|,;\t]", line.lower())}
-        if {"account", "user"} <= columns:
-            return "assoc"
-        if "name" in columns:
-            return "qos"
-    return "cluster"
-
-
-def _load(files: dict[str, str]) -> Description:
-    path = None if files["cluster"] == LIVE else files["cluster"]
-    return load_description(
-        path,
-        settings=files.get("settings"),
-        assoc=files.get("assoc"),
-        qos=files.get("qos"),
-        tables_advice="write the side as slurm.conf,ASSOCIATIONS,QOS",
-        as_operated=True,
-    )
+    differences = describe_differences(first, second)
+    studies = [begin_study(first, changes, second, offers) for changes in alternatives]
+    first, *futures = with_builtin_scheduler([first, *(study.proposed for study in studies)])
+    sides = []
+    for study, future in zip(studies, futures, strict=True):
+        phrases = describe_changes(study.changes)
+        change = ", ".join([*differences, *phrases]) or "the same nodes and settings"
+        name = f"{files} with {', '.join(phrases)}" if phrases else str(files)
+        sides.append(Sides(study._replace(recorded=first, proposed=future), name, change))
+    return sides
 
 
 def _is_cluster_file(description: Description) -> bool:
@@ -128,7 +74,7 @@ def _with_inherited_rules(after: Description, before: Description) -> Descriptio
         if isinstance(setting, Partition) and not any(first_unmet(setting.constraints, node) for node in labels):
             settings[name] = replace(setting, constraints=())
     after.findings.retract(TABLES_IGNORED)
-    after.findings.assume("the settings are those of BEFORE, and a partition that had all nodes still has all")
+    after.findings.assume("the settings are those of CLUSTER, and a partition that had all nodes still has all")
     if before.live is not None:
         after.findings.assume("the cluster file replaces the snapshot's policies and ratios, and has no services")
     return after._replace(

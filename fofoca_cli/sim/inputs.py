@@ -20,22 +20,13 @@ CHUNK_BYTES = 1 << 20
 Command = Callable[..., Any]
 
 
-def filter_option(command: Command) -> Command:
-    """Add the --filter option, which selects the jobs of a batch trace."""
-    choice = click.Choice(["none", "strong"])
-    return click.option(
-        "--filter",
-        "strong",
-        type=choice,
-        default="none",
-        show_default=True,
-        help="Job filter. strong drops SWF jobs with invalid fields and truncates run times to their limits.",
-    )(command)
-
-
-def strict_option(command: Command) -> Command:
-    """Add the --strict option, which makes bad lines fatal."""
-    return click.option("--strict", is_flag=True, help="Stop at the first bad line instead of skipping it.")(command)
+filter_option = click.option("--filter", "strong", type=click.Choice(["none", "strong"]), default="none",
+    show_default=True,
+    help="Job filter. strong drops SWF jobs with invalid fields and truncates run times to their limits.")  # fmt: skip
+strict_option = click.option("--strict", is_flag=True, help="Stop at the first bad line instead of skipping it.")
+mapping_option = click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a history in a CSV file.")
+json_option = click.option("--json", "as_json", is_flag=True, help="Print the results as one JSON document.")
+report_option = click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report.")
 
 
 def print_findings(*files: Findings, rows: str = "rows") -> None:

@@ -8,6 +8,7 @@ lazy from msgspec.structs import replace
 
 from fofoca_cli.sim import snapshot_client
 from fofoca_cli.sim.agents_policy import read_settings, to_settings
+from fofoca_cli.sim.cluster_files import LIVE, ClusterFiles
 from fofoca_cli.sim.description import Description
 from fofoca_cli.sim.slurm_site import cluster_of, import_site, rules_of, unsimulated_directives
 from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
@@ -25,38 +26,28 @@ TABLES_IGNORED = "the associations and QOS do not apply, because they complete o
 _SLURM_LINE = re.compile(r"^[ \t]*((NodeName|PartitionName|ClusterName)[ \t]*=|Include[ \t])", re.I | re.M)
 
 
-def load_description(
-    path: str | None,
-    *,
-    settings: str | None = None,
-    assoc: str | None = None,
-    qos: str | None = None,
-    is_slurm_conf: bool = False,
-    tables_advice: str = "convert the site with `fofoca sim site --assoc FILE --qos FILE`",
-    as_operated: bool = False,
-) -> Description:
-    """Read the cluster in a file, or the live cluster if `path` is None. The file's contents determine its format.
-
-    The file `settings` replaces the cluster's own settings. The files `assoc` and `qos` complete a slurm.conf, and
-    `tables_advice` explains how the command accepts them.
+def load_description(files: ClusterFiles, *, as_operated: bool = False) -> Description:
+    """Read a cluster. The contents of its file determine the format. Without a file, read the live cluster.
 
     By default, the cluster is described as after an import, and drained nodes are in service. With `as_operated`,
     AccountingStorageEnforce decides whether limits apply, and drained nodes are left out.
 
     Raises CommandError or SimulationError if a file is invalid.
     """
+    path, settings, assoc, qos = files
+    path = None if path == LIVE else path
     text = "" if path is None else read_text(path, SNAPSHOT_BYTES_MAX)
     findings = Findings(path or LIVE_CLUSTER)
-    is_slurm_conf = is_slurm_conf or bool(_SLURM_LINE.search(text))
+    is_slurm_conf = bool(_SLURM_LINE.search(text))
     if path is None:
         description = describe_live(snapshot_client.fetch_snapshot(), findings, omits_drained=as_operated)
     elif is_slurm_conf:
         site = import_site(path, assoc, qos)
         description = describe_site(site, findings)
         for directive in site.not_taken:
-            findings.assume(f"not imported: {directive}".replace("add --qos FILE", tables_advice))
+            findings.assume(f"not imported: {directive}")
         if assoc is None and qos is None and settings is None:
-            findings.assume(f"users and accounts have no limits ({tables_advice} to apply them)")
+            findings.assume("users and accounts have no limits (add --assoc and --qos to apply them)")
         if settings is None and not site.enforces_limits:
             description = _with_unenforced_limits(description, removes_them=as_operated)
     elif text.lstrip().startswith("{"):
@@ -86,9 +77,9 @@ def _with_unenforced_limits(description: Description, *, removes_them: bool) -> 
     return description
 
 
-def load_nodes(path: str) -> tuple[Cluster, Findings]:
+def load_nodes(files: ClusterFiles) -> tuple[Cluster, Findings]:
     """Read a cluster for the placement of pods, which have no queue and get their policy and ratios from options."""
-    description = load_description(path)
+    description = load_description(files)
     if description.settings or description.config != SchedulerConfig():
         description.findings.assume(
             "only the nodes apply to pods, without the cluster's settings, policy and ratios "

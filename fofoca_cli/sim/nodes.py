@@ -8,6 +8,7 @@ from typing import Any
 
 from fofoca_cli.output import print_json, print_table
 from fofoca_cli.sim import overcommit
+from fofoca_cli.sim.cluster_files import ClusterFiles
 from fofoca_cli.sim.inputs import findings_document, format_findings, print_findings
 from fofoca_cli.sim.overcommit import PodOptions
 from fofoca_cli.sim.progress import check_writable, open_result, watching
@@ -32,7 +33,7 @@ FIGURES = {
 """The field of an outcome for each figure of the results."""
 
 
-def place_on_nodes(nodes: str | None, cluster: str | None, policies: Sequence[str], options: PodOptions) -> bool:
+def place_on_nodes(nodes: str | None, cluster: ClusterFiles, policies: Sequence[str], options: PodOptions) -> bool:
     """Run the replays, print the results and write the output files. Return False if a run was interrupted."""
     for policy in policies:
         check_policy(policy)
@@ -73,10 +74,11 @@ def _write_files(runs: dict[str, list[PlacementOutcome]], options: PodOptions, *
                 write_csv(out, outcomes[0])
 
 
-def _specs(nodes: str | None, cluster: str | None, strict: bool) -> tuple[list[NodeSpec], Findings]:
+def _specs(nodes: str | None, cluster: ClusterFiles, strict: bool) -> tuple[list[NodeSpec], Findings]:
+    if cluster.settings is not None:
+        raise CommandError("--settings can only be used with TRACE.")
     if nodes is not None:
         return read_nodes(nodes, strict)
-    assert cluster is not None
     described, findings = load_nodes(cluster)
     return described.specs, findings
 

@@ -10,12 +10,10 @@ import click
 from fofoca.warning_kinds import as_advice
 from fofoca_cli.output import bar, print_json
 from fofoca_cli.progress import progress_line
-from fofoca_cli.sim.agents_policy import (
-    print_validation,
-    settings_option,
-)
+from fofoca_cli.sim.agents_policy import print_validation
 from fofoca_cli.sim.changes import Changes, change_options, describe_changes, parse_growth, parse_nodes, parse_share
-from fofoca_cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
+from fofoca_cli.sim.cluster_files import LIVE, cluster_options
+from fofoca_cli.sim.inputs import findings_document, format_findings, mapping_option, print_findings, strict_option
 from fofoca_cli.sim.period import period_options
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.sim.scenario_files import Inputs, read_inputs
@@ -45,12 +43,7 @@ TEXT_WIDTH = 110
 
 @click.command(short_help="Find the cheapest nodes to add to a cluster.")
 @click.argument("trace", required=False, metavar="[TRACE]")
-@click.option("--slurm-conf", metavar="FILE", help="The existing cluster, as a slurm.conf.")
-@click.option("--assoc", metavar="FILE", help="With --slurm-conf: output of `sacctmgr --parsable2 show associations`.")
-@click.option("--qos", metavar="FILE", help="With --slurm-conf: output of `sacctmgr --parsable2 show qos`.")
-@click.option("--cluster", metavar="FILE",
-              help="The existing cluster, as a cluster file or a snapshot.  [default: the live cluster]")  # fmt: skip
-@settings_option
+@cluster_options
 @click.option("--node-type", "type_texts", multiple=True, required=True, metavar="NAME:KEY=VALUE,...",
               help="Node type for sale, such as cpu:cpu=64,memory=256G,price=9000. Other keys are gpus, model, speed, "
                    "running (cost per year) and partitions (joined by +). Can be repeated.")  # fmt: skip
@@ -86,7 +79,7 @@ TEXT_WIDTH = 110
 @click.option("--seed", type=click.IntRange(0, 10**9), default=0, show_default=True,
               help="Seed for the added jobs and the failures with which the recommendation is checked.")  # fmt: skip
 @click.option("--exact", is_flag=True, help="Replay even a long trace with the agents' queue. This is much slower.")
-@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file.")
+@mapping_option
 @strict_option
 @click.option("--report", metavar="OUT.html", help="Write an HTML report for a budget holder.")
 @click.option("--json", "as_json", is_flag=True, help="Print JSON.")
@@ -111,20 +104,20 @@ def plan(
     seed: int,
     down: int,
     changes: Changes,
-    **files: Any,
+    **sources: Any,
 ) -> None:
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
-    TRACE is the cluster's job history, such as sacct output. The default is the history of the live cluster. The plan
+    TRACE is the job history of CLUSTER, such as sacct output. The default of both is the live cluster. The plan
     uses the latest 26 weeks, and offers purchases with a 50%, 80% and 90% chance of meeting the targets. A target must
     hold in each partition and for each GPU model. The exit code is 2 if no purchase can be recommended.
 
     \b
-    fofoca sim plan DUMP --slurm-conf slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
+    fofoca sim plan DUMP slurm.conf --growth 30% --target 'p95_wait<2h' --report plan.html \\
         --node-type cpu:cpu=64,memory=256G,price=9000 --node-type gpu:cpu=32,memory=512G,gpus=4,price=60000
     """
     no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
-    if not target_texts and budget is None and files["trace"]:
+    if not target_texts and budget is None and sources["trace"]:
         raise no_goal
     check_writable("--report", report)
     offers = list(map(parse_offer, type_texts))
@@ -148,10 +141,12 @@ def plan(
         changes=describe_changes(changes),
     )
     rate = None if failures is None else parse_rate(failures)
-    is_offline = bool(files["cluster"] and (down or changes))  # A snapshot alone can answer these options.
+    is_offline = bool(
+        sources["files"].cluster not in (None, LIVE) and (down or changes)
+    )  # A snapshot alone can answer these options.
     needs_trend = service_growth == RECORDED or (service_growth is None and not is_offline)
     needs_history = bool(target_texts) or budget is not None or needs_trend
-    inputs = read_inputs(**files, needs_history=needs_history, changes=changes, offers=offers)
+    inputs = read_inputs(**sources, needs_history=needs_history, changes=changes, offers=offers)
     scenario, name, findings, *_ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal

@@ -17,7 +17,7 @@ from fofoca_cli.progress import replace_line
 from fofoca_cli.support.exit_codes import CommandError
 
 REFRESH_S = 0.1
-_FILE_METAVAR = re.compile(r"TRACE|FILE|DUMP|HISTORY|CLUSTER|[A-Z]\.[A-Za-z]")
+_FILE_METAVAR = re.compile(r"TRACE|FILE|DUMP|HISTORY|CLUSTER|AFTER|[A-Z]\.[A-Za-z]")
 
 
 def check_writable(option: str, path: str | None) -> None:
@@ -43,7 +43,8 @@ def _check_not_in_use(path: str, option: str = "") -> None:
         if option in parameter.opts or not _FILE_METAVAR.search(metavar):
             continue
         values = value if isinstance(value, tuple) else (value,)
-        if any(isinstance(other, str) and is_same_file(path, other) for other in values):
+        others = [other for text in values if isinstance(text, str) for other in (text, *text.split(","))]
+        if any(is_same_file(path, other) for other in others):
             if isinstance(parameter, click.Option):
                 argument_name = parameter.opts[-1]
             else:

@@ -20,10 +20,19 @@ from fofoca_cli.sim.agents_policy import (
     print_validation,
     read_settings,
     record_dropped_jobs,
-    settings_option,
 )
 from fofoca_cli.sim.changes import Study, begin_study
-from fofoca_cli.sim.inputs import filter_option, findings_document, format_findings, print_findings, strict_option
+from fofoca_cli.sim.cluster_files import ClusterFiles, cluster_options
+from fofoca_cli.sim.inputs import (
+    filter_option,
+    findings_document,
+    format_findings,
+    json_option,
+    mapping_option,
+    print_findings,
+    report_option,
+    strict_option,
+)
 from fofoca_cli.sim.overcommit import PodOptions, read_scenario_failures
 from fofoca_cli.sim.period import period_options, select_period
 from fofoca_cli.sim.progress import check_writable, open_result, watching
@@ -35,10 +44,11 @@ lazy from fofoca_cli.sim.nodes import place_on_nodes
 lazy from sim.agents.many_homes import HA_HOSTS_MIN, ManyHomesConfig
 lazy from sim.planning.compare import ClusterComparison, compare_once
 lazy from sim.planning.scenario import Scenario
-lazy from sim.planning.trials import overcommit_figures
+lazy from sim.planning.trials import batch_figures
 lazy from sim.planning.verdict import verdict_of
 lazy from sim.replay.engines import FOFOCA_QUEUE, format_features
 lazy from sim.replay.jobs import AGENTS, Schedule, check_policy
+lazy from sim.replay.policies import agents_policy
 lazy from sim.results.measures import Summary, summarise, write_csv
 lazy from sim.results.report import batch_report
 lazy from sim.results.validation import Validation, validate
@@ -58,8 +68,6 @@ BATCH_OPTIONS = (
     "gossip",
     "loss",
     "faster",
-    "settings",
-    "placement",
     "since",
     "until",
 )
@@ -71,30 +79,20 @@ Placements = Sequence[dict[int, tuple[str, ...]]]
 SHARED_OPTIONS = ("seed", "failures", "overcommit")
 
 
-def _one_placement(_context: click.Context, _parameter: click.Parameter, policies: Sequence[str]) -> str | None:
-    if len(policies) > 1:
-        raise CommandError(
-            "--placement can be given only once. To compare placement policies, use "
-            f"`fofoca sim compare TRACE CLUSTER --set scheduler policy={policies[0]}`."
-        )
-    return policies[0] if policies else None
-
-
 @click.command(short_help="Replay a trace under a policy.")
 @click.argument("trace", required=False, metavar="[TRACE]")
+@cluster_options
 @click.option("--processors", type=int, metavar="N", help="Number of processors.  [default: from the trace]")
 @click.option("--policy", "policies", multiple=True, metavar="NAME",
-              help="Scheduling policy. Repeat to compare several. For TRACE: easy (default), fcfs, sjbf, conservative, "
-                   "or fofoca (the agents' queue, and the default with settings, or with --cluster if TRACE has "
-                   "memory or GPUs). For --nodes: best-fit (default), spread, dot-product, packing, "
-                   "clustering, fragmentation, first-fit, random, an agents' policy such as fofoca-best-fit, or "
-                   "MODULE:FUNCTION.")  # fmt: skip
-@click.option("--placement", metavar="NAME|MODULE:FUNCTION", multiple=True, callback=_one_placement,
-              help="With TRACE and --cluster: the agents' placement policy.  [default: the cluster's]")  # fmt: skip
+              help="Policy. Repeat to compare several. For TRACE, it is the queue policy: easy (default), fcfs, sjbf, "
+                   "conservative, or fofoca (the agents' queue, and the default with settings, or with a cluster if "
+                   "TRACE has memory or GPUs). For pods, it is a published baseline: best-fit (default), spread, "
+                   "dot-product, packing, clustering, fragmentation, first-fit or random.")  # fmt: skip
+@click.option("--placement", "placements", metavar="NAME|MODULE:FUNCTION", multiple=True,
+              help="The agents' placement policy. For pods, repeat it to compare several.")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
 @period_options
-@settings_option
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
               help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
                    "turn.")  # fmt: skip
@@ -109,12 +107,7 @@ def _one_placement(_context: click.Context, _parameter: click.Parameter, policie
 @click.option(
     "--pods", metavar="PODS.csv", help="Pod list with the columns cpu_milli,memory_mib,num_gpu,gpu_milli,gpu_spec."
 )
-@click.option(
-    "--cluster",
-    metavar="CLUSTER.toml",
-    help="Cluster file, snapshot or slurm.conf. Use with TRACE, or instead of --nodes.",
-)
-@click.option("--mapping", metavar="MAPPING.toml", help="Column mapping for a CSV file given as TRACE or --pods.")
+@mapping_option
 @click.option("--arrivals", default="130", show_default=True, metavar="PERCENT|trace",
               help="Total demand of pods that never leave, as a percentage of the nodes' GPUs (or CPU if they have "
                    "none). With `trace`, pods arrive and leave at the trace's times.")  # fmt: skip
@@ -135,12 +128,12 @@ def _one_placement(_context: click.Context, _parameter: click.Parameter, policie
 @click.option("--seeds", type=int, default=1, show_default=True, metavar="N",
               help="With --pods: run N seeds and show the means. For TRACE, repeat with another --seed.")  # fmt: skip
 @strict_option
-@click.option("--json", "as_json", is_flag=True, help="Print the results as one JSON document.")
+@json_option
 @click.option("--schedule", metavar="OUT.swf", help="Write every job with its wait, as SWF.")
 @click.option("--csv", metavar="OUT.csv",
     help="Write every job with its user, times and nodes as CSV. "
          "With --pods, write every task of the first seed with its node.")  # fmt: skip
-@click.option("--report", metavar="OUT.html", help="Write a self-contained HTML report with tables and plots.")
+@report_option
 @click.pass_context
 def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...], **options: Any) -> None:
     """Replay a batch trace on a pool of identical processors, or place pods on a list of nodes.
@@ -163,7 +156,9 @@ def run(context: click.Context, /, trace: str | None, policies: tuple[str, ...],
 def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], options: dict[str, Any]) -> bool:
     nodes = options.pop("nodes")
     pods = options.pop("pods")
-    cluster = options.pop("cluster")
+    files = options.pop("files")
+    cluster = files.cluster
+    placements = options.pop("placements")
     places_pods = nodes is not None or pods is not None or (cluster is not None and trace is None)
     inapplicable: tuple[str, ...] = BATCH_OPTIONS if places_pods else NODE_OPTIONS
     if not places_pods:
@@ -179,11 +174,12 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         _reject_homes_options(context, options)
     elif not places_pods and options["clairvoyant"]:
         raise CommandError("--clairvoyant cannot be combined with --homes, because agents only use estimates.")
-    elif not places_pods and options["settings"] is not None and cluster is None:
+    elif not places_pods and files.settings is not None and cluster is None:
         raise CommandError("--settings with --homes requires --cluster.")
     policies = tuple(dict.fromkeys(policies))
     if not places_pods:
-        return _batch(trace, policies, cluster, **options)
+        return _batch(trace, policies, files, placement=_one_placement(placements), **options)
+    policies += tuple(map(agents_policy, dict.fromkeys(placements)))
     if trace is not None or (nodes is None) == (cluster is None):
         raise CommandError("--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE.")
     usage = options["usage"]
@@ -196,7 +192,13 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
             f"--usage: {usage!r} is not a directory of machine recordings. "
             "Specify such a directory, or add --pods PODS.csv."
         )
-    return place_on_nodes(nodes, cluster, policies or ("best-fit",), PodOptions(pods, **options))
+    return place_on_nodes(nodes, files, policies or ("best-fit",), PodOptions(pods, **options))
+
+
+def _one_placement(policies: Sequence[str]) -> str | None:
+    if len(policies) > 1:
+        raise CommandError(f"TRACE takes one policy. Use `fofoca sim compare` with --placement {','.join(policies)}.")
+    return policies[0] if policies else None
 
 
 def _reject_homes_options(context: click.Context, options: dict[str, Any]) -> None:
@@ -212,7 +214,7 @@ def _reject_homes_options(context: click.Context, options: dict[str, Any]) -> No
 def _batch(
     trace: str | None,
     policies: Sequence[str],
-    cluster: str | None,
+    cluster: ClusterFiles,
     processors: int | None,
     clairvoyant: bool,
     strong: str,
@@ -225,7 +227,6 @@ def _batch(
     faster: float,
     seed: int = 0,
     failures: str | None = None,
-    settings: str | None = None,
     overcommit: str | None = None,
     placement: str | None = None,
     since: str | None = None,
@@ -238,7 +239,8 @@ def _batch(
         check_policy(policy)
     for name, path in files.items():
         check_writable(f"--{name}", path)
-    study = _study(cluster, processors, settings, overcommit, placement)
+    settings = cluster.settings
+    study = _study(cluster, processors, overcommit, placement)
     description = study and study.proposed
     read_trace = partial(read_batch, trace, strong=strong == "strong", strict=strict, mapping=mapping)
     queue_findings = Findings(settings or trace) if description is None else description.findings
@@ -258,6 +260,8 @@ def _batch(
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
+    if description is None:
+        note_ignored_requests(scenarios[0], "--cluster", queue_findings)
     placements: Placements = [{} for _ in scenarios]
     schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)
@@ -298,22 +302,20 @@ def _play_all(scenarios: Sequence[Scenario], findings: Findings, placements: Pla
     return schedules
 
 
-def _study(
-    cluster: str | None, processors: int | None, settings: str | None, overcommit: str | None, placement: str | None
-) -> Study | None:
+def _study(files: ClusterFiles, processors: int | None, overcommit: str | None, placement: str | None) -> Study | None:
     """Return the study that the options describe, or None for a pool of processors."""
     if processors is not None and processors < 1:
         raise CommandError(f"--processors: {processors} is not valid. The value must be at least 1.")
-    if cluster is None and placement is not None:
+    if files.cluster is None and placement is not None:
         raise CommandError("--placement chooses among nodes, so it requires --cluster.")
-    if cluster is None:
+    if files.cluster is None:
         return None
     if processors is not None:
         raise CommandError("--processors cannot be combined with --cluster, which determines the number of processors.")
     changes = {
         name: value for name, value in (("overcommit", overcommit), ("placement", placement)) if value is not None
     }
-    return begin_study(load_description(cluster, settings=settings), changes)
+    return begin_study(load_description(files), changes)
 
 
 def _gossip_s(text: str) -> float:
@@ -384,9 +386,10 @@ def _print(
             **({"lost_work": comparison.lost._asdict()} if comparison and comparison.lost.jobs else {}),
             **findings_document(*findings),
         }
-        runs = [{**summary._asdict(), "engine": engine} for summary, engine in zip(summaries, engines, strict=True)]
-        for figures, scenario, schedule in zip(runs, scenarios, schedules, strict=False):
-            figures.update(overcommit_figures(scenario, schedule) if scenario.overcommits else {})
+        runs = [
+            {**summary._asdict(), "engine": scenario.engine.name, **batch_figures(scenario, schedule)}
+            for summary, scenario, schedule in zip(summaries, scenarios, schedules, strict=False)
+        ]
         print_json({**runs[0], **metadata} if len(runs) == 1 else {**metadata, "runs": runs})
         return
     if comparison and (comparison.lost.jobs or comparison.figures["evictions"].difference > 0):

@@ -11,6 +11,7 @@ from fofoca_cli.sim.agents_policy import (
     record_rejected_jobs,
 )
 from fofoca_cli.sim.changes import Changes, Study, begin_study
+from fofoca_cli.sim.cluster_files import LIVE, ClusterFiles, parse_files
 from fofoca_cli.sim.inputs import ANY_SIZE, print_findings
 from fofoca_cli.sim.period import select_period
 from fofoca_cli.sim.progress import open_result
@@ -60,22 +61,17 @@ def read_scenario(
 
     Like the command, this function prints the skipped rows and its assumptions to standard error.
     """
-    scenario, _, findings, *_ = read_inputs(
-        trace, slurm_conf, assoc, cluster=cluster, settings=settings, mapping=mapping, strict=strict, qos=qos
-    )
+    files = parse_files(slurm_conf or cluster, settings=settings, assoc=assoc, qos=qos)
+    scenario, _, findings, *_ = read_inputs(trace, files, mapping, strict)
     print_findings(*findings, rows="jobs")
     return scenario
 
 
 def read_inputs(
     trace: str | None,
-    slurm_conf: str | None,
-    assoc: str | None,
-    cluster: str | None,
-    settings: str | None,
-    mapping: str | None,
-    strict: bool,
-    qos: str | None,
+    files: ClusterFiles,
+    mapping: str | None = None,
+    strict: bool = False,
     *,
     needs_history: bool = True,
     changes: Changes | None = None,
@@ -84,15 +80,10 @@ def read_inputs(
     until: str | None = None,
 ) -> Inputs:
     """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
-    _check_options(trace, slurm_conf, assoc, qos, cluster, mapping)
-    description = load_description(
-        slurm_conf or cluster,
-        settings=settings,
-        assoc=assoc,
-        qos=qos,
-        is_slurm_conf=slurm_conf is not None,
-        tables_advice="add --assoc and --qos",
-    )
+    description = load_description(files)
+    if trace is None and (description.site or mapping):
+        raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
+    cluster = None if files.cluster == LIVE else files.cluster
     findings = description.findings
     live = description.live
     plans_only_services = cluster and live and not needs_history
@@ -153,22 +144,6 @@ def note_queue_assumptions(scenario: Scenario) -> None:
     if queue.has_unequal_shares:
         source.bad.assume("some jobs fit only with unequal shares, and the fast queue for long histories skips them")
     scenario.note_omissions(source.bad)
-
-
-def _check_options(
-    trace: str | None,
-    slurm_conf: str | None,
-    assoc: str | None,
-    qos: str | None,
-    cluster: str | None,
-    mapping: str | None,
-) -> None:
-    if slurm_conf is not None and cluster is not None:
-        raise CommandError("--slurm-conf cannot be combined with --cluster, because both describe the existing nodes.")
-    if (assoc or qos) and slurm_conf is None:
-        raise CommandError(f"{'--assoc' if assoc else '--qos'} can only be used with --slurm-conf.")
-    if trace is None and (slurm_conf or mapping):
-        raise CommandError("There are no jobs to replay. Specify a TRACE, such as the output of sacct.")
 
 
 def _finished_tasks(findings: Findings) -> list[EndedTask]:

@@ -23,10 +23,10 @@ lazy from fofoca_cli.sim.slurm_site import import_site
 lazy from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
 lazy from scheduler.settings.store import ENTRIES_MAX
 lazy from sim.planning.cluster import Cluster, format_rules, format_types
-lazy from sim.planning.compare import compare_once
+lazy from sim.planning.compare import RUNS, Replay, compare_once, replay_runs
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.site import BASELINE, Alternative, build_alternatives
-lazy from sim.planning.verdict import verdict_of
+lazy from sim.planning.verdict import Verdict, verdict_of
 lazy from sim.replay.jobs import Schedule
 lazy from sim.results.report import batch_report
 lazy from sim.results.validation import UNRELIABLE, validate
@@ -138,7 +138,8 @@ def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json:
     print_findings(source.bad, rows="jobs")
     validation = validate(recorded, source.left_out)
     print_validation(validation)
-    answers, schedules = _answers(study, baseline.scenario, recorded, variants if recorded.complete else [])
+    verdicts, schedules = _answers(study, baseline.scenario, recorded, variants if recorded.complete else [])
+    answers = {question: verdict.text for question, verdict in verdicts.items()}
     is_complete = len(answers) == len(variants)
     columns = waits_columns(schedules)
     if report is not None:
@@ -160,15 +161,21 @@ def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json:
         print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
         for question, answer in answers.items():
             print(f"\n{question}\n  {answer}")
+    for verdict in verdicts.values() if study.changes else ():  # The typical changes only illustrate the import.
+        verdict.require_answer()
     return is_complete
 
 
 def _answers(
     study: Study, past: Scenario, recorded: Schedule, variants: Sequence[Alternative]
-) -> tuple[dict[str, str], list[Schedule]]:
-    """Return the headline for each question, and all schedules. After Ctrl-C, the unfinished ones are missing."""
+) -> tuple[dict[str, Verdict], list[Schedule]]:
+    """Return the verdict for each question, and all schedules. After Ctrl-C, the unfinished ones are missing."""
     played: dict[str, Schedule] = {}
-    with suppress(KeyboardInterrupt):  # The last variant is the slowest, so it starts first.
+    others: list[Replay] = []
+    with suppress(KeyboardInterrupt):
+        # Chance alone changes any one replay. Further replays of the past show by how much.
+        (others,) = replay_runs([past], range(1, RUNS if variants else 1))
+        # The last variant is the slowest, so it starts first.
         played.update(replay_each({variant.name: variant.scenario for variant in reversed(variants)}))
     answers = {}
     schedules = [recorded]
@@ -176,6 +183,7 @@ def _answers(
         if name in played:
             comparison = compare_once(past, future, recorded, played[name])
             gaps = study.gaps(past, future) if study.changes else []
-            answers[question] = verdict_of(replace(comparison, not_simulated=gaps)).text
+            pairs = [(before, comparison.after) for before in (comparison.before, *others)]
+            answers[question] = verdict_of(replace(comparison, pairs=pairs, not_simulated=gaps))
             schedules.append(played[name]._replace(policy=name))
     return answers, schedules

@@ -20,6 +20,7 @@ from fofoca_cli.sim.changes import (
     parse_nodes,
     read_node_type,
 )
+from fofoca_cli.sim.cluster_files import parse_files
 from fofoca_cli.sim.period import period_options
 from fofoca_cli.sim.progress import watching
 from fofoca_cli.sim.what_if_history import NODE_CHANGES, PastJobs, print_history, read_history, replay_history
@@ -162,7 +163,7 @@ def _forecast_changes(study: Study, drains: Sequence[str]) -> ForecastChanges:
 def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
     node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
     if cluster:
-        described, _ = load_nodes(cluster)
+        described, _ = load_nodes(parse_files(cluster))
         node_types |= {node_type.name: node_type for node_type in described.types}
     node_types |= named
     count, type_name = parse_addition(text, node_types)

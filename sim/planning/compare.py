@@ -8,8 +8,9 @@ probability. The real cluster is such a variant, so the bound is a prediction in
 import random
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cached_property, partial
+from itertools import product
 from math import ceil, sqrt
 from statistics import fmean, stdev
 from typing import NamedTuple
@@ -69,8 +70,8 @@ HARMS: dict[str, Measure] = {
 """The headline states those of these figures that change clearly."""
 MEASURES: dict[str, Measure] = {
     **HARMS,
-    "memory_utilisation": _utilisation_of("memory utilisation", MEMORY),
-    "gpu_utilisation": _utilisation_of("GPU utilisation", GPUS),
+    "memory_utilisation": _utilisation_of("memory allocated", MEMORY),
+    "gpu_utilisation": _utilisation_of("GPUs allocated", GPUS),
     "host_hours_saved": Measure("host time saved", "{:,.0f} h".format, lambda run: run.idle_time.asleep_s / 3600),
     "idle_time_asleep": Measure("idle time asleep", "{:.1%}".format, lambda run: run.idle_time.asleep_share),
     "host_time_asleep": Measure("all host time asleep", "{:.1%}".format, lambda run: run.idle_time.saved_share),
@@ -85,6 +86,8 @@ class Change(NamedTuple):
     after: float
     noise: float
     """The largest difference that may be chance, or that is too small to matter."""
+    needs_runs: bool = False
+    """Whether the difference is within the noise only because there are fewer runs than by default."""
 
     @property
     def difference(self) -> float:
@@ -189,7 +192,7 @@ class ClusterComparison:
     def figures(self) -> dict[str, Change]:
         figures = _figures(range(len(self.workload)), self.pairs)
         if self.after.added_waits_s:
-            means_s = [(old.mean_wait_s, new.mean_wait_of_all_s) for old, new in self.pairs]
+            means_s = [(old.mean_wait_of_all_s, new.mean_wait_of_all_s) for old, new in self.pairs]
             figures["mean_wait_of_all_s"] = _wait_change(means_s)
         if self.node_hour_price:
             costs = [(self._cost(self.past, old), self._cost(self.future, new)) for old, new in self.pairs]
@@ -234,6 +237,11 @@ class ClusterComparison:
         """Whether jobs run for a different time after the change, so that their waits alone would mislead."""
         wait = self.figures["mean_wait_s"]
         return abs(self.figures["mean_finish_s"].difference - wait.difference) >= RUN_TIME_CHANGE_MIN_S
+
+    def relative_to(self, base: ClusterComparison) -> ClusterComparison:
+        """Return the comparison with the future of `base` instead of the past, but with the same validation."""
+        pairs = [(before, after) for (_, before), (_, after) in zip(base.pairs, self.pairs, strict=True)]
+        return replace(self, past=base.future.with_workload(self.workload), pairs=pairs)
 
     def figure_of(self, group: GroupChange) -> Change:
         """Return the figure by which a group gains or loses."""
@@ -306,40 +314,57 @@ def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None
     return [scenario._replace(fast=fast, homes=homes, drops_jobs=True) for scenario in scenarios]
 
 
-@rare_garbage_collection()
 def compare_clusters(
-    before: Scenario,
-    after: Scenario,
+    scenarios: Sequence[Scenario],
     runs: int = RUNS,
-    processes: int = 0,
     progress: Callable[[int, int], None] = lambda _replay, _jobs: None,
-    physical_cores: Sequence[int] = (0, 0),
-) -> ClusterComparison:
-    """Compare two scenarios from `on_common_engine` in at least two runs. The results cover the jobs of `before`.
+    physical_cores: Sequence[int] = (),
+) -> list[ClusterComparison]:
+    """Compare each further scenario from `on_common_engine` with the first, whose jobs the results cover.
 
-    The worker processes call `progress` with the number of their replay and its submitted jobs. Utilisation refers to
-    each side's `physical_cores`, or if that is 0, to the scenario's cores, which depend on overcommit and services.
+    The worker processes call `progress` with the number of their replay and its submitted jobs. The allocated share
+    refers to each scenario's `physical_cores`, or else to its own cores, which depend on overcommit and services.
     """
-    work = before.source.workload
+    past, *futures = scenarios
+    work = past.source.workload
+    befores, *afters = replay_runs(scenarios, range(runs), progress, physical_cores)
+    waits_s = befores[0].waits_s
+    starts_s = [at_s + waits_s[job] if job in waits_s else None for job, at_s in enumerate(work.submit_s)]
+    validation = compare_waits(work, starts_s)
+    return [
+        ClusterComparison(past, future, list(zip(befores, replays, strict=True)), validation)
+        for future, replays in zip(futures, afters, strict=True)
+    ]
+
+
+@rare_garbage_collection()
+def replay_runs(
+    scenarios: Sequence[Scenario],
+    runs: range,
+    progress: Callable[[int, int], None] = lambda _replay, _jobs: None,
+    physical_cores: Sequence[int] = (),
+) -> list[list[Replay]]:
+    """Return the replays of each scenario. Run 0 has the recorded arrival times, and each other run has its delays."""
+    work = scenarios[0].source.workload
+    firsts = [scenarios.index(scenario) for scenario in scenarios]  # Equal scenarios are replayed once.
+    tasks = list(product(dict.fromkeys(firsts), runs))
 
     def play(number: int) -> Replay:
-        run, side = divmod(number, 2)
-        scenario = (before, after)[side]
+        side, run = tasks[number]
+        scenario = scenarios[side]
         jobs = scenario.source.workload
         submit_s = delayed_arrivals(jobs, longest_delay_s(work), seed=run) if run else jobs.submit_s
         replay = replay_at(scenario, submit_s, partial(progress, number), work)
-        if not physical_cores[side]:
+        if not physical_cores:
             return replay
         cores = replay.utilisation[CPU] * scenario.processors / physical_cores[side]
         return replay._replace(utilisation={**replay.utilisation, CPU: cores})
 
-    if after.uses_fast_queue:  # The workers and the verdict inherit the cache, so each job is resolved only once.
-        after.resolver().refusals(after.source.workload)
-    replays = parallel_map(play, range(2 * runs), processes)
-    pairs = list(zip(replays[::2], replays[1::2], strict=True))
-    first_waits_s = replays[0].waits_s
-    starts_s = [at_s + first_waits_s[job] if job in first_waits_s else None for job, at_s in enumerate(work.submit_s)]
-    return ClusterComparison(before, after, pairs, compare_waits(work, starts_s))
+    last = scenarios[-1]
+    if last.uses_fast_queue:  # The workers and the verdict inherit the cache, so each job is resolved only once.
+        last.resolver().refusals(last.source.workload)
+    replays = dict(zip(tasks, parallel_map(play, range(len(tasks))), strict=True))
+    return [[replays[side, run] for run in runs] for side in firsts]
 
 
 def compare_once(
@@ -556,9 +581,12 @@ def _change(
     samples: Sequence[tuple[float, float]], notable: float = 0.0, quantiles: Mapping[int, float] = _STUDENT_95
 ) -> Change:
     """Summarize the (before, after) values of all runs. A single run cannot show the noise."""
-    noise = 0.0
-    if len(samples) > 1:
-        quantile = quantiles[max(count for count in quantiles if count <= len(samples))]
-        noise = quantile * stdev(after - before for before, after in samples) * sqrt(1 + 1 / len(samples))
-    befores, afters = zip(*samples, strict=True)
-    return Change(fmean(befores), fmean(afters), max(noise, notable))
+    before, after = map(fmean, zip(*samples, strict=True))
+    if len(samples) == 1:
+        return Change(before, after, notable)
+    deviation = stdev(new - old for old, new in samples)
+    noise, usual_noise = (
+        max(notable, quantiles[max(count for count in quantiles if count <= runs)] * deviation * sqrt(1 + 1 / runs))
+        for runs in (len(samples), RUNS)
+    )
+    return Change(before, after, noise, usual_noise < abs(after - before) <= noise)

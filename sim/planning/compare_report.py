@@ -16,7 +16,7 @@ from sim.planning.compare import (
     longest_delay_s,
 )
 from sim.planning.scenario import Scenario
-from sim.planning.verdict import Verdict, count_jobs
+from sim.planning.verdict import Verdict, count_jobs, verdict_of
 from sim.replay.workload import Workload
 from sim.results.lost_work import OVER_LIMIT
 from sim.results.measures import format_wait
@@ -32,11 +32,11 @@ _FIGURES: dict[str, tuple[str, Callable[[float], str]]] = {
     "mean_finish_s": ("mean time to finish", format_wait),
     "p50_wait_s": ("median wait", format_wait),
     "p95_wait_s": ("95th percentile wait", format_wait),
-    "utilisation": ("utilisation", "{:.1%}".format),
+    "utilisation": ("cores allocated", "{:.1%}".format),
     "jobs_rejected": ("jobs rejected", "{:,.0f}".format),
     "jobs_preempted": ("jobs preempted", "{:,.0f}".format),
 }
-_CHANGE_COLUMNS = ("before", "after", "change", "noise", "result")
+CHANGE_COLUMNS = ("before", "after", "change", "noise", "result")
 
 
 class Table(NamedTuple):
@@ -45,12 +45,51 @@ class Table(NamedTuple):
     rows: Sequence[Sequence[str]]
 
 
-def question(comparison: ClusterComparison) -> str:
-    return f"What would change with {comparison.change}?"
+class Advice(NamedTuple):
+    """The result of `compare` or of one of its forms, for the terminal, for JSON and for an HTML page."""
+
+    comparison: ClusterComparison
+    """The comparison that the verdict is about."""
+    question: str
+    verdict: Verdict
+    lines: Sequence[str]
+    """The terminal's text before the tables."""
+    tables: Sequence[Table]
+    document: dict[str, Any]
+    sides: str = ""
+
+    def page(self, notes: Sequence[str]) -> str:
+        comparison = self.comparison
+        work = comparison.workload
+        figure = comparison.figures["mean_finish_s" if comparison.changes_run_times else "mean_wait_s"]
+        is_worse = bool(comparison.lost.jobs) or (figure.is_clear and figure.difference > 0)
+        is_warning = is_worse or bool(self.verdict.warnings or comparison.future.overcommit_assumption)
+        text = "\n".join(affected_jobs(comparison))
+        reliability = f"{method(comparison)}\n{comparison.validation.describe()}"
+        parts: list[Part] = [
+            {"kind": "headline", "title": self.verdict.text, "text": text, "warning": is_warning},
+            *map(table_part, self.tables),
+            {"kind": "answers", "pairs": [("Reliability", reliability)]},
+            waits_plot(["before", "after"], common_waits(range(len(work)), comparison.before, comparison.after)),
+            *(table_part(table) for table in _detail_tables(comparison) if table.rows),
+        ]
+        return page(self.question, f"History: {work.name}. {self.sides}".strip(), parts, notes)
+
+
+def comparison_advice(comparison: ClusterComparison, before: str, after: str) -> Advice:
+    """Return the effect of one change. `before` and `after` are the names of the clusters."""
+    question = f"What would change with {comparison.change}?"
+    verdict = verdict_of(comparison)
+    lines = [f"Before: {before}\nAfter:  {after}\n", f"{question} {verdict.text}", *affected_jobs(comparison)]
+    document = {"question": question, **comparison_document(comparison)}
+    sides = f"Before: {before}. After: {after}."
+    return Advice(comparison, question, verdict, lines, summary_tables(comparison), document, sides)
 
 
 def method(comparison: ClusterComparison) -> str:
     work = comparison.workload
+    if len(comparison.pairs) == 1:
+        return f"The {comparison.engine.name} replayed {count_jobs(len(work))} once for each row."
     return (
         f"The {comparison.engine.name} replayed {count_jobs(len(work))} {len(comparison.pairs)} times on each "
         f"side, with arrivals delayed by up to {format_wait(longest_delay_s(work))}."
@@ -58,28 +97,31 @@ def method(comparison: ClusterComparison) -> str:
 
 
 def describe_size(scenario: Scenario) -> str:
-    """Return the capacity that batch jobs may use."""
+    """Return the physical capacity that batch jobs may use."""
     specs = scenario.cluster.specs if scenario.cluster else []
-    gib = sum(spec.memory_mib for spec in specs) / 1024
+    cores = scenario.processors * 1000 / scenario.config.cpu_ratio_permille
+    gib = sum(spec.memory_mib for spec in specs) / 1024 * 1000 / scenario.config.memory_ratio_permille
     gpus = sum(spec.gpus for spec in specs)
-    return f"nodes: {len(specs):,}, cores: {scenario.processors:,}, memory: {gib:,.0f} GiB, GPUs: {gpus:,}"
+    return f"nodes: {len(specs):,}, cores: {cores:,.0f}, memory: {gib:,.0f} GiB, GPUs: {gpus:,}"
 
 
 def summary_tables(comparison: ClusterComparison) -> list[Table]:
     """Return the overall figures, and the groups that gain and lose most. The latter tables can be empty."""
-    rows = [[label, *_cells(comparison.figures[name], formatter)] for name, (label, formatter) in _FIGURES.items()]
+    rows = [
+        [label, *change_cells(comparison.figures[name], formatter)] for name, (label, formatter) in _FIGURES.items()
+    ]
     if of_all := comparison.figures.get("mean_wait_of_all_s"):
-        rows.insert(0, ["mean wait with added jobs", *_cells(of_all, format_wait)])
+        rows.insert(0, ["mean wait with added jobs", *change_cells(of_all, format_wait)])
     for name, measure in MEASURES.items():
         change = comparison.figures[name]
         if change.before or change.after:
-            rows.append([measure.label, *_cells(change, measure.format)])
+            rows.append([measure.label, *change_cells(change, measure.format)])
     label, figure = _group_figure(comparison)
     clear = [group for group in comparison.groups if figure(group).is_clear]
     losers = {(loss.kind, loss.name) for loss in comparison.losses}
     gains = [group for group in clear if figure(group).difference < 0 and (group.kind, group.name) not in losers]
     losses = [group for group in reversed(clear) if figure(group).difference > 0]
-    tables = [Table("Overall", ("", *_CHANGE_COLUMNS), rows)]
+    tables = [Table("Overall", ("", *CHANGE_COLUMNS), rows)]
     if comparison.losses:
         tables.append(_lost_jobs_table(comparison.losses))
     return [
@@ -118,15 +160,13 @@ def affected_jobs(comparison: ClusterComparison) -> list[str]:
     return lines
 
 
-def comparison_document(comparison: ClusterComparison, verdict: Verdict) -> dict[str, Any]:
+def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
     work = comparison.workload
     groups: dict[str, list[dict[str, Any]]] = {f"{kind}s": [] for kind in GROUP_KINDS}
     for group in comparison.groups:
         entry = {"name": group.name, "jobs": group.jobs, "mean_wait_s": _change_document(group.wait_s)}
         groups[f"{group.kind}s"].append(entry | {"mean_finish_s": _change_document(group.finish_s)})
     return {
-        "question": question(comparison),
-        "headline": verdict.text,
         "engine": comparison.engine.name,
         "jobs": len(work),
         "runs": len(comparison.pairs),
@@ -144,39 +184,14 @@ def comparison_document(comparison: ClusterComparison, verdict: Verdict) -> dict
     }
 
 
-def comparison_report(
-    comparison: ClusterComparison, verdict: Verdict, before: str, after: str, notes: Sequence[str]
-) -> str:
-    """Return the HTML page. `before` and `after` are the names of the clusters."""
-    work = comparison.workload
-    figure = comparison.figures["mean_finish_s" if comparison.changes_run_times else "mean_wait_s"]
-    is_worse = bool(comparison.lost.jobs) or (figure.is_clear and figure.difference > 0)
-    text = "\n".join(affected_jobs(comparison))
-    *overall, gains, losses = map(table_part, summary_tables(comparison))
-    parts: list[Part] = [
-        {
-            "kind": "headline",
-            "title": verdict.text,
-            "text": text,
-            "warning": is_worse or bool(verdict.warnings or comparison.future.overcommit_assumption),
-        },
-        *overall,
-        {"kind": "tables", "parts": [gains, losses]},
-        {"kind": "answers", "pairs": [("Reliability", f"{method(comparison)}\n{comparison.validation.describe()}")]},
-        waits_plot(["before", "after"], common_waits(range(len(work)), comparison.before, comparison.after)),
-    ]
-    parts += [table_part(table) for table in _detail_tables(comparison) if table.rows]
-    return page(question(comparison), f"History: {work.name}. Before: {before}. After: {after}.", parts, notes)
-
-
 def _detail_tables(comparison: ClusterComparison) -> list[Table]:
     label, figure = _group_figure(comparison)
     tables = []
     for kind in reversed(GROUP_KINDS):
         groups = [group for group in comparison.groups if group.kind == kind]
         groups.sort(key=lambda group: -abs(figure(group).difference))
-        rows = [[group.name, f"{group.jobs:,}", *_cells(figure(group), format_wait)] for group in groups]
-        tables.append(Table(f"{label.capitalize()} by {kind}", (kind, "jobs", *_CHANGE_COLUMNS), rows))
+        rows = [[group.name, f"{group.jobs:,}", *change_cells(figure(group), format_wait)] for group in groups]
+        tables.append(Table(f"{label.capitalize()} by {kind}", (kind, "jobs", *CHANGE_COLUMNS), rows))
     job_lists: list[tuple[str, str, Mapping[int, object]]] = [
         ("Newly rejected or killed jobs", "reason", comparison.newly_unfinished),
         ("Jobs preempted after the change", "times", comparison.after.preempted),
@@ -202,16 +217,16 @@ def _leaders_table(title: str, groups: Sequence[GroupChange], figure: Callable[[
     rows = []
     for kind, count in LEADERS.items():
         for group in [group for group in groups if group.kind == kind][:count]:
-            *cells, _ = _cells(figure(group), format_wait)
+            *cells, _ = change_cells(figure(group), format_wait)
             rows.append([f"{kind} {group.name}", f"{group.jobs:,}", *cells])
-    return Table(title, ("", "jobs", *_CHANGE_COLUMNS[:-1]), rows)
+    return Table(title, ("", "jobs", *CHANGE_COLUMNS[:-1]), rows)
 
 
-def _cells(change: Change, formatter: Callable[[float], str]) -> list[str]:
+def change_cells(change: Change, formatter: Callable[[float], str]) -> list[str]:
     if not change.difference:
         result = "same"
     elif not change.is_clear:
-        result = WITHIN_NOISE
+        result = "too few runs" if change.needs_runs else WITHIN_NOISE
     else:
         result = "lower" if change.difference < 0 else "higher"
     difference = ("-" if change.difference < 0 else "+") + formatter(abs(change.difference))

@@ -17,7 +17,7 @@ from operator import le, mul
 from typing import NamedTuple
 
 BATCH = 2
-"""The number of fleets per batch. It is fixed so that the result does not depend on the machine."""
+"""The default number of fleets per batch. It is fixed so that the result does not depend on the machine."""
 DOUBLINGS_MAX = 14
 STALLED_DOUBLINGS_MAX = 3
 CANDIDATES_MAX = 20_000
@@ -63,7 +63,9 @@ class FleetSearch:
         replays_max: int,
         surcharges: Sequence[float] = (),
         tolerance: float = 0.0,
+        batch: int = BATCH,
     ) -> None:
+        self._batch = batch
         self.scores: dict[Fleet, Score] = {}
         self.exhaustive = False
         self._costs = costs
@@ -106,7 +108,7 @@ class FleetSearch:
             if not untried or not self._may_continue():
                 break
             best = self._affordable(budget)
-            self._try(sorted(untried, key=lambda candidate: self._distance(candidate, best))[:BATCH])
+            self._try(sorted(untried, key=lambda candidate: self._distance(candidate, best))[: self._batch])
         self.exhaustive = not untried and len(candidates) < CANDIDATES_MAX
         best = self._affordable(budget)
         goal = self.scores[best]
@@ -156,7 +158,7 @@ class FleetSearch:
             saving = (high - low - 1) * self._costs[kind]
             if low >= 0 and saving <= self._tolerance * self.cost(with_count(fleet, kind, high)):
                 break
-            counts = {low + max(1, (high - low) * step // (BATCH + 1)) for step in range(1, BATCH + 1)}
+            counts = {low + max(1, (high - low) * step // (self._batch + 1)) for step in range(1, self._batch + 1)}
             probes = sorted({0, high // 2} if low < 0 else counts)
             self._try(with_count(fleet, kind, count) for count in probes)
             high = next((count for count in probes if accept(self.scores[with_count(fleet, kind, count)])), high)
@@ -170,10 +172,10 @@ class FleetSearch:
             if divisor > 2 * max(best):
                 break
             swaps = [fleet for fleet in self._swaps(best, divisor) if self._is_open(fleet)]
-            self._try(swaps[:BATCH])
+            self._try(swaps[: self._batch])
             if self._best() != best:
                 self._shrink(self._best())
-            elif len(swaps) <= BATCH:
+            elif len(swaps) <= self._batch:
                 divisor *= 2
 
     def _swaps(self, best: Fleet, divisor: int) -> Iterator[Fleet]:
@@ -201,7 +203,7 @@ class FleetSearch:
             if not candidates:
                 self.exhaustive = len(cheaper) < CANDIDATES_MAX
                 return
-            self._try(candidates[:BATCH])
+            self._try(candidates[: self._batch])
             if self._best() != best:
                 self._shrink(self._best())
 

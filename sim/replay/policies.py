@@ -25,6 +25,11 @@ def placement_config(policy: str) -> SchedulerConfig:
     return SchedulerConfig(policy=name, score_function=function)
 
 
+def agents_policy(name: str) -> str:
+    """Return the name under which a replay of tasks runs one of the agents' policies, and never a baseline."""
+    return name if ":" in name else AGENTS_PREFIX + name.removeprefix(AGENTS_PREFIX)
+
+
 def check_policy(policy: str) -> None:
     """Raise BadValue unless a replay of tasks can use the policy."""
     if ":" in policy:

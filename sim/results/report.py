@@ -40,7 +40,7 @@ ROWS: Rows = {
     "p99_wait_s": ("wait, p99", "seconds", "min"),
     "max_wait_s": ("wait, maximum", "seconds", "min"),
     "mean_turnaround_s": ("turnaround, mean", "seconds", "min"),
-    "utilisation": ("utilisation", "share", ""),
+    "utilisation": ("processors allocated", "share", ""),
     "makespan_s": ("makespan", "seconds", ""),
     "mean_queue": ("jobs waiting, mean", "number", "min"),
     "fairness": ("fairness between users (1 = equal)", "number", "max"),
@@ -94,7 +94,7 @@ def batch_report(
             opening,
             *waits,
             _table(names, summaries, ROWS),
-            _plot(title="Utilisation", label="time", x_unit="moment", y_unit="share", names=names, series=busy, top=1),
+            _plot(title="Allocated", label="time", x_unit="moment", y_unit="share", names=names, series=busy, top=1),
             _plot(title="Jobs waiting", label="time", x_unit="moment", y_unit="number", names=names, series=queue),
             waits_plot(names, [[job.wait_s for job in jobs] for jobs in ended]),
             _plot(
@@ -135,7 +135,7 @@ def _wait_summary(names: Sequence[str], summaries: Sequence[Summary]) -> Part:
     lines = []
     for name, summary in sorted(zip(names, summaries, strict=True), key=lambda pair: pair[1].mean_wait_s):
         waits = f"mean wait {format_wait(summary.mean_wait_s)}, 95th percentile {format_wait(summary.p95_wait_s)}"
-        lines.append(f"{name}: {waits}, utilisation {summary.utilisation:.0%}.")
+        lines.append(f"{name}: {waits}, {summary.utilisation:.0%} allocated.")
     if len(names) == 1:
         question = f"How long do {jobs}?"
     else:
@@ -286,7 +286,7 @@ def _grids(names: list[str], schedules: Sequence[Schedule], ended: Sequence[list
         if grid is not None:
             yield {
                 "kind": "grid",
-                "title": f"Utilisation per {noun} over time ({name})",
+                "title": f"Allocation per {noun} over time ({name})",
                 "text": caption,
                 "noun": noun,
                 "start": grid.start_s,

@@ -47,8 +47,10 @@ def _site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 
 def document(fofoca: Fofoca, command: str) -> Any:
     done = fofoca("sim", *command.split(), "--json")
-    assert done.code == 0, done.err
-    return json.loads(done.out)
+    result = json.loads(done.out)
+    is_blocked = isinstance(result, dict) and (result.get("doubts") or result.get("objections"))
+    assert done.code == (2 if is_blocked else 0), done.err
+    return result
 
 
 def limited_snapshot() -> Live:
@@ -120,14 +122,14 @@ def test_live_cluster_is_compared_with_a_changed_copy(fofoca: Fofoca, monkeypatc
     [
         ("today.conf", "nothing to compare"),
         ("limit.json cluster.toml", "describes no nodes"),
-        ("today.conf,cluster.toml limit.json", "Use one on each side"),
+        ("today.conf,cluster.toml limit.json", "Remove one of them"),
         ("today.conf missing.conf", "missing.conf"),
         ("today.conf --set ana cpu_max=1", "KIND/NAME"),
         ("today.conf --set user/ana cpus=1", "no such field"),
         ("today.conf --set partition/main qos=none", "Create qos/none first"),
         ("today.conf --set scheduler queue_policy=sjbf", "Use fcfs, easy or conservative"),
         ("today.conf --set scheduler ratio=2", "overcommit_cpu"),
-        ("cluster.toml,limit.json today.conf --report limit.json", "it is an input"),
+        ("cluster.toml,limit.json today.conf --report limit.json", "overwrite the file of CLUSTER"),
     ],
 )
 def test_mistakes_are_explained(fofoca: Fofoca, arguments: str, message: str) -> None:
@@ -222,7 +224,7 @@ def test_slurm_conf_has_the_rules_of_an_import(fofoca: Fofoca) -> None:
     assert (fast["qos"], fast["allowed_qos"], fast["requeue"]) == ("small", ["normal"], False)
     without_tables = document(fofoca, "run dump --cluster slurm.conf")
     assert without_tables["jobs"] == 3
-    assert any("the limits of QOS small (convert the site" in note for note in without_tables["assumed"])
+    assert any("the limits of QOS small (add --qos FILE" in note for note in without_tables["assumed"])
 
 
 def test_overcommit_enlarges_the_nodes_of_a_batch_replay(fofoca: Fofoca) -> None:
@@ -271,7 +273,7 @@ def test_sweep_runs_again_after_an_included_file_changes(fofoca: Fofoca) -> None
 
 def test_second_placement_policy_is_refused(fofoca: Fofoca) -> None:
     done = fofoca("sim", "run", "dump", "--cluster", "cluster.toml", "--placement", "spread", "--placement", "best-fit")
-    assert "only once" in done.err
+    assert "compare` with --placement spread,best-fit" in done.err
 
 
 def test_plan_for_failed_hosts_needs_only_the_snapshot(fofoca: Fofoca, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -356,13 +358,13 @@ def test_builtin_scheduler_does_not_block_a_separate_partition(fofoca: Fofoca) -
 def test_size_applies_or_reports_the_speed_of_nodes(fofoca: Fofoca) -> None:
     Path("dump").write_text(Path("dump").read_text().replace(",mem=64M", ""))
     assert document(fofoca, f"{SIZE},speed=100")["nodes"] == {"n": 1}
-    assert "ignores the speed" in fofoca("sim", *f"{SIZE},speed=100 --policy easy".split()).err
+    assert "ignores node.speed" in fofoca("sim", *f"{SIZE},speed=100 --policy easy".split()).err
 
 
 def test_size_names_rejected_jobs_in_its_conclusion(fofoca: Fofoca) -> None:
     Path("limit.json").write_text('[{"kind": "user", "name": "ana", "cpu_milli_max": 500}]')
     done = fofoca("sim", *f"{SIZE} --settings limit.json --policy fcfs".split())
-    assert "excludes 2 of the 3 jobs" in done.out
+    assert (done.code, "2 of the 3 jobs do not run" in done.out) == (2, True)
     assert "counts only processors" not in done.err
     write_jobs(("ana", 0, 10, 1))
     assert "reject every job" in fofoca("sim", *f"{SIZE} --settings limit.json".split()).err

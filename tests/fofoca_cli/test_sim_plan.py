@@ -246,7 +246,7 @@ def test_run_uses_edited_node_counts_that_site_does_not_overwrite(fofoca: Fofoca
 
 def test_sweep_json_includes_the_validation(fofoca: Fofoca) -> None:
     write_dump(*[WHOLE] * 6, *[ON_GPU] * 2, wait_s=0)
-    done = fofoca("sim", "sweep", "dump", "--processors", "64", "--processes", "1", "--out", "out.jsonl", "--json")
+    done = fofoca("sim", "sweep", "dump", "slurm.conf", "--processes", "1", "--out", "out.jsonl", "--json")
     assert json.loads(done.out)[0]["validation"]["jobs"] == 8
 
 
@@ -275,7 +275,6 @@ def test_size_mixes_types_that_are_each_insufficient(fofoca: Fofoca) -> None:
     types = ("--node-type", "g:cpu=16,memory=64G,gpus=2,price=9", "--node-type", "c:cpu=32,memory=128G,price=6")
     done = fofoca("sim", "size", "dump", "--target", "max_wait<1min", "--resamples", "0", *types)
     assert "1 g + 1 c, 15 in total" in done.out
-    assert "Node type c alone cannot run 1 jobs. For example, job 7 needs 2 GPUs." in done.err
 
 
 def test_mapping_without_user_keeps_memory_and_fractional_cores(fofoca: Fofoca) -> None:

@@ -10,7 +10,7 @@ import pytest
 
 from fofoca_cli.sim.nodes import summarize_runs
 from scheduler.home.history import EndedPage, EndedTask
-from sim.planning.trials import BatchInputs
+from sim.planning.scenario import Scenario
 from sim.replay.nodes import Demand, NodeSpec
 from sim.replay.tasks import place
 from sim.traces.swf import read_swf
@@ -135,16 +135,16 @@ def test_overcommit_ratios_are_compared_and_swept(fofoca: Callable[..., Any], tm
 
 
 def test_ctrl_c_shows_sizes_tried(fofoca: Callable[..., Any], trace: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    real = BatchInputs.run
+    real = Scenario.replay
     sizes = set()
 
-    def pressed_at_the_third(self: BatchInputs, number: int, processors: int, *args: Any) -> Any:
-        sizes.add(processors)
-        if len(sizes) == 3:
+    def pressed_at_the_third(self: Scenario, *args: Any) -> Any:
+        sizes.add(self.processors)
+        if len(sizes) == 4:
             raise KeyboardInterrupt
-        return real(self, number, processors, *args)
+        return real(self, *args)
 
-    monkeypatch.setattr(BatchInputs, "run", pressed_at_the_third)
+    monkeypatch.setattr(Scenario, "replay", pressed_at_the_third)
     done = fofoca("sim", "size", trace, "--target", "p95_wait<1m", "--resamples", "0", "--json")
     assert done.code == 130
     assert len(json.loads(done.out)["trials"]) == 2

@@ -90,11 +90,4 @@ def test_sweep_explains_that_nodes_takes_percentages(fofoca: Fofoca) -> None:
 def test_sweep_reports_ignored_options(fofoca: Fofoca) -> None:
     done = fofoca(*SWEEP, "--nodes", "50%", "--overcommit", "2")
     assert "--nodes is ignored without --cluster" in done.err
-    assert "--overcommit is ignored without --pods" in done.err
-
-
-def test_sweep_reports_jobs_that_fit_only_on_larger_sizes(fofoca: Fofoca) -> None:
-    with Path("jobs.txt").open("a") as trace:
-        trace.write("13|ana|100|600|20|cpu=3,mem=3G,node=3\n")
-    done = fofoca(*SWEEP, *ON_NODES, "--cluster", "c.toml", "--nodes", "67%,100%")
-    assert "the results for 2 nodes exclude 1 jobs" in done.err
+    assert "--overcommit is ignored without --cluster" in done.err

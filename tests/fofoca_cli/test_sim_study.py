@@ -41,14 +41,14 @@ def _site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     write_live("live.json", Cluster(4).snapshot())
 
 
-def output(fofoca: Fofoca, command: str) -> str:
+def output(fofoca: Fofoca, command: str, code: int = 0) -> str:
     done = fofoca("sim", *command.split())
-    assert done.code == 0, done.err
+    assert done.code == code, done.err
     return done.out
 
 
-def document(fofoca: Fofoca, command: str) -> Any:
-    return json.loads(output(fofoca, f"{command} --json"))
+def document(fofoca: Fofoca, command: str, code: int = 0) -> Any:
+    return json.loads(output(fofoca, f"{command} --json", code))
 
 
 @pytest.mark.parametrize("command", [PLAN, COMPARE, "run dump --cluster cluster.toml", "site slurm.conf --sacct dump"])
@@ -112,21 +112,21 @@ def test_comparison_names_and_applies_each_change(fofoca: Fofoca, change: str, a
 
 
 def test_overcommit_loser_is_found_by_time_to_finish_and_job_size(fofoca: Fofoca) -> None:
-    text = output(fofoca, "compare dump slurm.conf --runs 5 --overcommit 1.5")
+    text = output(fofoca, "compare dump slurm.conf --runs 5 --overcommit 1.5", code=2)
     _, _, losses = text.partition("LOSSES IN MEAN TIME TO FINISH")
     assert "size 2-4 cores" in losses
 
 
 def test_new_partition_without_jobs_is_the_only_gap(fofoca: Fofoca) -> None:
     Path("new.conf").write_text(f"{CONF}PartitionName=short Nodes=n[1-2] MaxTime=2:00:00")
-    result = document(fofoca, "compare dump slurm.conf new.conf --runs 2")
+    result = document(fofoca, "compare dump slurm.conf new.conf --runs 2", code=2)
     assert result["question"] == "What would change with the new partition/short?"
     assert result["not_simulated"] == ["partition/short (no job matches this name)"]
 
 
 def test_rejected_jobs_make_the_result_unreliable(fofoca: Fofoca) -> None:
     Path("dump").write_text(Path("dump").read_text().replace("bo|lab|batch", "bo|lab|renamed"))
-    result = document(fofoca, f"{COMPARE} --set user/bo cpu_max=16")
+    result = document(fofoca, f"{COMPARE} --set user/bo cpu_max=16", code=2)
     assert result["headline"].startswith("The result is unreliable, because 35 of the 36 jobs do not run")
     assert (result["validation"]["verdict"], result["validation"]["jobs_not_run"]) == ("unreliable", 35)
 
@@ -191,9 +191,15 @@ def test_placement_report_shows_the_mean_and_spread_of_all_seeds(fofoca: Fofoca)
     assert table["rows"][0]["values"] == [pytest.approx(result["allocated_fraction"])]
 
 
-def test_help_leads_with_a_question_and_lists_every_command(fofoca: Fofoca) -> None:
+def test_help_leads_with_the_planners_commands_and_lists_every_command(fofoca: Fofoca) -> None:
     text = output(fofoca, "--help")
-    assert text.index("What would this change do?") < text.index("  run ") < text.index("  world ")
+    assert (
+        text.index("  plan ")
+        < text.index("  size ")
+        < text.index("  run ")
+        < text.index("  rush ")
+        < text.index("  world ")
+    )
     assert all(f"\n  {name} " in text for name in sim.commands)
 
 
@@ -210,7 +216,7 @@ def test_future_that_loses_work_is_never_a_success(fofoca: Fofoca, command: str,
     assert "% of the work" in text
     assert "of bo" in text
     assert not any(praise in text for praise in ("Buy ", "This meets", ": enough"))
-    assert done.code == (2 if command in (PLAN, SIZE) else 0)
+    assert done.code == (2 if command in (PLAN, SIZE) or "overcommit" in change else 0)
 
 
 def test_lost_work_decides_the_verdict_of_a_plan(fofoca: Fofoca) -> None:
@@ -277,7 +283,7 @@ def test_repeated_option_is_never_dropped_silently(fofoca: Fofoca) -> None:
 
 
 def test_power_setting_that_is_not_enabled_is_not_simulated(fofoca: Fofoca) -> None:
-    assert "not simulated: power/default" in output(fofoca, f"{COMPARE} --set power/default idle_s=600")
+    assert "not simulated: power/default" in output(fofoca, f"{COMPARE} --set power/default idle_s=600", code=2)
 
 
 @pytest.mark.parametrize("command", [PLAN, SITE])

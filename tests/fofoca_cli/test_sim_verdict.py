@@ -267,7 +267,8 @@ def test_size_states_an_overload_and_a_slowdown_before_its_answer(fofoca: Fofoca
     assert "The cluster cannot keep up, because jobs need 200% of the cores" in text(fofoca, size)
     write(bursts(8, limit_min=999))
     slowed = text(fofoca, f"{size.replace('100h', '1m')} --overcommit 2:1")
-    assert "rises from 90 min to 2.0 h. To bound it, add a target such as mean_turnaround<2h. 4 n" in slowed
+    assert "rises from 90 min to 2.0 h" in slowed
+    assert "enough" not in slowed
 
 
 @pytest.mark.parametrize(

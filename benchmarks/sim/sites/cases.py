@@ -11,6 +11,7 @@ from typing import Any
 
 from benchmarks.sim.sites.generator import Recipe, generate
 from benchmarks.sim.sites.site import Site
+from fofoca_cli.sim.cluster_files import parse_files
 from fofoca_cli.sim.plan import plan
 from fofoca_cli.sim.scenario_files import read_inputs
 from sim.purchase.estimate import Estimate
@@ -56,8 +57,8 @@ class Case:
         """Run the command's search without the replays for its report."""
         print(f"Planning {self.recipe.name} from {weeks} weeks", file=sys.stderr)
         options = plan.make_context("plan", self.site.write_files(self._directory, weeks)).params
-        names = ("trace", "slurm_conf", "assoc", "cluster", "settings", "mapping", "strict", "qos")
-        inputs = read_inputs(**{name: options[name] for name in names})
+        files = parse_files(options["cluster"], **{name: options[name] for name in ("settings", "assoc", "qos")})
+        inputs = read_inputs(options["trace"], files)
         offers = list(map(parse_offer, options["type_texts"]))
         targets = list(map(parse_wait_target, options["target_texts"]))
         request = PurchaseRequest(offers, targets, growth={"": self.site.growth_percent / 100})

@@ -1,10 +1,9 @@
-"""The search for mixed fleets tries the same shares of the best single-type fleet with every other type."""
+"""`size` finds a mix of node types that is cheaper than any single type."""
 
 import sim
-from sim.planning.sizing import SHARES_TRIED
 
 
-def test_cheaper_mix_does_not_change_the_shares_that_remain_to_try() -> None:
+def test_cheap_type_is_used_for_as_long_as_it_helps() -> None:
     def judge(fleet):
         large, small = fleet
         capacity = 10 * large + 4 * min(small, 220) + 0.1 * small
@@ -12,5 +11,4 @@ def test_cheaper_mix_does_not_change_the_shares_that_remain_to_try() -> None:
 
     types = [sim.NodeType("large", 8, "8G", price=10), sim.NodeType("small", 4, "4G", price=1)]
     result = sim.size(judge, types, [sim.parse_target("refused<=0", ["refused"])], confidence=1, start=100)
-    tried = {trial.counts[0] for trial in result.trials if all(trial.counts)}
-    assert tried >= {round(100 * share) for share in SHARES_TRIED}
+    assert result.best.counts == (10, 220)

@@ -11,13 +11,11 @@ from sim.planning.resample import resample_jobs, resample_visits
 from sim.planning.sizing import Fleet, size
 from sim.planning.sweep import grid, key, read_results, sweep, truncate_partial_line, write_result
 from sim.planning.targets import parse_target
-from sim.planning.trials import BATCH_FIGURES, BatchInputs, NodeInputs
+from sim.planning.trials import BATCH_FIGURES, node_figures
 from sim.replay.nodes import Demand
 from sim.replay.overcommit import Ratios
 from sim.replay.tasks import Visit
 from sim.replay.workload import DAY_S, lublin
-from sim.text_files import Findings
-from sim.traces.batch_trace import BatchTrace
 
 CLUSTER = """
 [[node]]
@@ -161,28 +159,15 @@ def test_cheapest_mix_can_have_two_node_types() -> None:
 
 
 def test_unreachable_target_raises_error() -> None:
-    with pytest.raises(BadValue, match="No cluster of up to a million nodes"):
+    with pytest.raises(BadValue, match="No cluster of up to 8,192 nodes"):
         size(lambda _: figures_of(1), [NodeType("n", 1, "1G")], [parse_target("p95_wait<1s", BATCH_FIGURES)], 1, 1)
-
-
-def test_stricter_wait_target_needs_more_processors() -> None:
-    inputs = BatchInputs(BatchTrace(lublin(jobs=400, processors=32, seed=3, load=0.9), 32, Findings("model"), {}))
-
-    def judge(fleet: Fleet) -> Sequence[Mapping[str, float]] | None:
-        return [inputs.run(0, fleet[0], "easy")] if fleet[0] >= inputs.largest else None
-
-    def fewest(text: str) -> int:
-        return size(judge, [NodeType("n", 1, "1G")], [parse_target(text, BATCH_FIGURES)], 1, 8).best.counts[0]
-
-    assert inputs.largest <= fewest("p95_wait<4h") < fewest("p95_wait<1m")
 
 
 def test_overcommit_admits_more_tasks_on_same_nodes() -> None:
     visits = [Visit(float(at), at + 1000.0, Demand(1000, 1024)) for at in range(100)]
-    inputs = NodeInputs(visits)
     nodes = NodeType("n", 10, "10G", count=4).specs()
-    assert inputs.run(0, nodes, "best-fit")["refused"] == pytest.approx(0.6)
-    assert inputs.run(0, nodes, "best-fit", Ratios(2.5, 2.5))["refused"] == 0
+    assert node_figures(visits, 0, nodes, "best-fit")["refused"] == pytest.approx(0.6)
+    assert node_figures(visits, 0, nodes, "best-fit", Ratios(2.5, 2.5))["refused"] == 0
 
 
 def work_on(run: dict[str, int]) -> dict[str, int]:

@@ -54,7 +54,7 @@ def test_simulated_waits_are_compared_with_sacct_dump_and_larger_cluster(tmp_pat
     assert waits["as it is"]["partition gpu"]["jobs"] == 3
     assert "skipped: 1 jobs (rejected by the settings" in done.stderr
     assert "not imported: node gpu1: weight=5 (node ordering)" in done.stderr
-    assert "For partition batch, the mean wait falls" in report["answers"]["What if there were one more node like n1?"]
+    assert "The result is unreliable" in report["answers"]["What if there were one more node like n1?"]
     again = CliRunner().invoke(
         run,
         [dump(tmp_path), "--policy", "fofoca", "--json", "--cluster", str(output_dir / "cluster.toml"), "--settings",
