@@ -260,8 +260,6 @@ def _batch(
         scenario = _through_agents(scenario, queue_findings, gossip, homes=homes, loss=loss, seed=seed, faster=faster)
     default_policy = scenario.default_policy() if settings is None and placement is None else AGENTS
     scenarios = scenario.with_policies(policies or [default_policy])
-    if description is None:
-        note_ignored_requests(scenarios[0], "--cluster", queue_findings)
     placements: Placements = [{} for _ in scenarios]
     schedules = _play_all(scenarios, queue_findings, placements if files["csv"] else None)
     warn_about_long_tail(schedules[0], queue_findings)
@@ -290,9 +288,7 @@ def _play_all(scenarios: Sequence[Scenario], findings: Findings, placements: Pla
         on_start = placements[index].__setitem__ if placements and scenario.cluster else None
         scenario.note_omissions(findings)
         if scenario.cluster is None:
-            note_ignored_requests(
-                scenario.source._replace(bad=findings), [scenario.policy], "--cluster", on_nodes=False
-            )
+            note_ignored_requests(scenario, "--cluster", findings)
         with watching(scenario.policy_name, len(scenario.source.workload)) as watch:
             schedules.append(scenario.replay(watch, on_start))
         dropped |= Counter(schedules[-1].dropped.values())
