@@ -48,6 +48,9 @@ class AdviceDocument(TypedDict):
     needs_memory_bytes: int
     ask_cpu_milli: int | None
     ask_memory_bytes: int | None
+    gpu: GpuUsageDocument | None
+    gpus: int
+    gpu_part_bytes: int
 
 class AmountsDocument(TypedDict):
     cpu_milli: int
@@ -579,6 +582,11 @@ class GpuDocument(TypedDict):
     processes: int | None
     tasks: list[GpuTaskDocument]
 
+class GpuLoadDocument(TypedDict):
+    utilization: float | None
+    used_memory_bytes: int | None
+    power_watts: int | None
+
 class GpuNeedDocument(TypedDict):
     memory_bytes: NotRequired[int]
     milli: NotRequired[int]
@@ -589,6 +597,14 @@ class GpuTaskDocument(TypedDict):
     job: int | None
     index: int | None
     part_bytes: int
+
+class GpuUsageDocument(TypedDict):
+    gpus: int
+    utilization: float | None
+    memory_peak_bytes: int | None
+    total_memory_peak_bytes: int | None
+    size_bytes: int | None
+    energy_joules: int | None
 
 class GrantDocument(TypedDict):
     node: str
@@ -611,6 +627,7 @@ class HeldTaskDocument(TypedDict):
     home_away: str
     used_cpu_milli: int | None
     used_memory_bytes: int | None
+    gpu: GpuUsageDocument | None
 
 class HostDocument(TypedDict):
     host: str
@@ -901,6 +918,7 @@ class MeasuredTasksDocument(TypedDict):
     cpu_milli_max: int
     memory_bytes: int
     memory_bytes_max: int
+    gpu: GpuUsageDocument | None
 
 class MemberDocument(TypedDict):
     name: str
@@ -979,6 +997,7 @@ class NodeDocument(TypedDict):
     sure: float
     learns: list[str]
     pressure: dict[str, float]
+    gpu_load: GpuLoadDocument | None
     reservations: list[NodeReservationDocument]
     stand_in: str
     partitions: NotRequired[list[str]]
@@ -1067,6 +1086,7 @@ class PartialNodeDocument(TypedDict, total=False):
     sure: ReadOnly[float]
     learns: ReadOnly[list[str]]
     pressure: ReadOnly[dict[str, float]]
+    gpu_load: ReadOnly[GpuLoadDocument | None]
     reservations: ReadOnly[list[NodeReservationDocument]]
     stand_in: ReadOnly[str]
     partitions: ReadOnly[list[str]]
@@ -1091,6 +1111,7 @@ class PartialResultDocument(TypedDict, total=False):
     asked: ReadOnly[TermsDocument]
     not_started: ReadOnly[bool]
     system_ns: ReadOnly[int | None]
+    gpu: ReadOnly[GpuUsageDocument | None]
 
 class PartialTaskDocument(TypedDict, total=False):
     index: ReadOnly[int]
@@ -1160,6 +1181,8 @@ class PartitionDocument(TypedDict):
     propagate: str
     mpi: str
     shards_per_gpu: int
+    gpu_idle_notice_s: float
+    gpu_idle_cancel_s: float
 
 class PartitionViewDocument(TypedDict):
     name: str
@@ -1482,6 +1505,7 @@ class ResultDocument(TypedDict):
     asked: NotRequired[TermsDocument]
     not_started: NotRequired[bool]
     system_ns: int | None
+    gpu: GpuUsageDocument | None
 
 class ResultRowDocument(TypedDict):
     step: NotRequired[str | None]
@@ -1851,6 +1875,7 @@ class TaskStepsDocument(TypedDict):
     steps: list[StepDocument]
     cpu_s: float
     memory_bytes: int
+    gpu: GpuUsageDocument | None
 
 class TasksChangedDocument(TypedDict):
     id: int

@@ -7,7 +7,9 @@ from fofoca.transport.agents import Agents
 from fofoca_cli import output
 from fofoca_cli.explanation import place_lines
 from fofoca_cli.support.expected_starts import describe_expected_start
+from node.agent.notify.advice import describe_gpus
 from node.base.errors import ApiProblem
+from scheduler.model.gpu_usage import from_document
 
 ROWS_MAX = 20
 """The number of rows that follow a summary on a terminal."""
@@ -40,8 +42,10 @@ def job_summary(agents: Agents, job: JobDocument) -> Iterator[str]:
     if running := summary["running"]:
         nodes = "1 node" if summary["nodes"] == 1 else f"{summary['nodes']} nodes"
         yield f"running on {nodes}, {_usage(running)}"
+        yield from _gpu_lines("running", running)
     if finished := summary["finished"]:
         yield f"finished, {_usage(finished)}"
+        yield from _gpu_lines("finished", finished)
     if request and (running or finished) and "row_resources" not in request:
         yield f"requested per task: {_amounts(request.get('cpu_milli', 0), request.get('memory_bytes', 0))}"
 
@@ -63,6 +67,11 @@ def _usage(usage: MeasuredTasksDocument) -> str:
         return f"use of 1 task: {mean}"
     highest = _amounts(usage["cpu_milli_max"], usage["memory_bytes_max"])
     return f"mean use of {usage['tasks']:,} tasks: {mean} (highest: {highest})"
+
+
+def _gpu_lines(state: str, usage: MeasuredTasksDocument) -> Iterator[str]:
+    if facts := describe_gpus(from_document(usage.get("gpu"))):
+        yield f"GPUs of {state} tasks: {facts}"
 
 
 def _amounts(cpu_milli: int, memory_bytes: int) -> str:

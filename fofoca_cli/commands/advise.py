@@ -12,10 +12,11 @@ from fofoca_cli import output
 from fofoca_cli.arguments import READ_WHOLE_ID
 from fofoca_cli.support import connect
 from fofoca_cli.support.task_pages import fetch_full_job
-from node.agent.notify.advice import advice, summarize_usage
+from node.agent.notify.advice import advice, describe_gpus, gpu_advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
+from scheduler.model.gpu_usage import from_document
 
 MIN_RELATIVE_CHANGE = 0.1
 """The fraction of the current request that a change must exceed to be recommended."""
@@ -68,6 +69,8 @@ def _describe_finished(agents: Agents, whole: JobDocument) -> Iterator[str]:
             requested = _amounts(job["asked"].get("cpu_milli", 0), job["asked"].get("memory_bytes", 0))
             used = _amounts(round(1000 * usage.cpu_s / max(usage.run_s, 1.0)), usage.peak_bytes)
             yield f"{job['id']} {job['name']}: requests {requested}, used {used} for {output.duration(usage.longest_s)}"
+            if gpus := describe_gpus(usage.gpu):
+                yield f"  GPUs: {gpus}"
             lines = [f"It {line}" for line in advice(job["asked"], usage)] + memory_advice(job)
             yield from (f"  {line}" for line in lines or ["No recommendations: a smaller request would save little"])
 
@@ -91,8 +94,14 @@ def _fully_measured(agents: Agents, rows: list[AdviceDocument], missing: set[str
 
 
 def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
-    for row in advised:
-        print(_line(row))
+    gpu_lines = [
+        f"{row['job']} {row['name']}: {line}"
+        for row in rows
+        if row["ask_cpu_milli"] is not None and (usage := from_document(row.get("gpu")))
+        for line in gpu_advice(usage, row["gpus"], row["gpu_part_bytes"])
+    ]
+    for line in (*gpu_lines, *map(_line, advised)):
+        print(line)
     freed = [tuple(_freed(row).values()) for row in advised]
     if advised:
         totals = []
@@ -102,6 +111,8 @@ def _print(rows: list[AdviceDocument], advised: list[AdviceDocument]) -> None:
             if cpu_milli or memory_bytes:
                 totals.append(f"{_amounts(cpu_milli, memory_bytes)} {meaning}")
         print("Total:", "; ".join(totals))
+    elif gpu_lines:
+        return
     elif rows:
         recent_count = sum(row["ask_cpu_milli"] is None for row in rows)
         reason = f": {recent_count} of {len(rows)} jobs have run for less than an hour" if recent_count else ""

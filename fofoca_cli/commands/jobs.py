@@ -36,11 +36,12 @@ from fofoca_cli.support.expected_starts import describe_expected_start
 from fofoca_cli.support.job_actions import JobResult
 from fofoca_cli.support.task_pages import fetch_full_job, tasks_from
 from fofoca_cli.wholes import checked, this_run_option
-from node.agent.notify.advice import advice, summarize_usage
+from node.agent.notify.advice import advice, describe_gpus, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
+from scheduler.model.gpu_usage import from_document
 from scheduler.model.ranges import index_ranges, ranges_contain
 from scheduler.model.reason_tags import is_out_of_memory
 lazy from scheduler.model.resources import format_amount
@@ -52,7 +53,7 @@ TASKS_SHOWN_MAX = 1000
 TEXT_SHOWN_MAX = 400
 TASKS_EXPLAINED_MAX = 20
 FORECAST_WAIT_S = 3.0
-OPTIONAL_COLUMNS = ("HEALTH", "TIME", "PEAK", "RUN", "ADDRESSES", "PORTS", "ROW")
+OPTIONAL_COLUMNS = ("HEALTH", "TIME", "PEAK", "GPU", "RUN", "ADDRESSES", "PORTS", "ROW")
 ATTEMPTS_SHOWN_MAX = 20
 
 FAILED_STATES = ("failed", "lost")
@@ -104,7 +105,9 @@ def _print_job(agents: Agents, job: JobTasks, wide: bool, reruns: int | None) ->
     on_terminal = table_width(wide=False) is not None
     is_whole_job = not job.tasks and job.id == response["id"]
     is_short = on_terminal and is_whole_job and not wide
-    if is_whole_job and (on_terminal or count > ROWS_MAX):
+    asked = response.get("asked", {})
+    has_gpus = "gpu" in asked or "gpu" in asked.get("extra", ())
+    if is_whole_job and (on_terminal or count > ROWS_MAX or has_gpus):
         _print_summary(job_summary(agents, response))
     failure = response.get("last_failure")
     if failure and (not job.tasks or ranges_contain(job.tasks, failure["task"])):
@@ -387,6 +390,7 @@ def _task_table(
         "EXIT": [task["exit_code"] for task in tasks],
         "TIME": [_run_time(task) for task in tasks],
         "PEAK": [_peak(task) for task in tasks],
+        "GPU": [_gpu_usage(task) if on_terminal else "" for task in tasks],  # Scripts rely on the other columns.
         "RUN": [task.get("run", "") for task in tasks],
         "ADDRESSES": [" ".join(task.get("addresses", ())) if with_addresses else "" for task in tasks],
         "PORTS": [_ports(task) for task in tasks],
@@ -413,6 +417,11 @@ def _peak(task: TaskDocument) -> str:
     result = task.get("result")
     peak_bytes = result.get("memory_peak_bytes") if result else 0
     return output.size(peak_bytes) if peak_bytes else ""
+
+
+def _gpu_usage(task: TaskDocument) -> str:
+    result = task.get("result")
+    return describe_gpus(from_document(result and result.get("gpu")), with_energy=False)
 
 
 def _row(task: TaskDocument) -> str:

@@ -124,7 +124,23 @@ def print_nodes(nodes: list[NodeDocument], width: int | None = None) -> None:
         head.insert(column, "GPU")
         for node, row in zip(nodes, rows, strict=True):
             row.insert(column, _extra_counts(node).get(GPU, "-"))
+    loads = [_gpu_load(node) for node in nodes]
+    if any(loads):
+        column = head.index("TASKS")
+        head.insert(column, "USED")
+        for load, row in zip(loads, rows, strict=True):
+            row.insert(column, load)
     print_compact(head, rows, width, NODE_REDUCTIONS)
+
+
+def _gpu_load(node: NodeDocument) -> str:
+    """Return the mean utilization and the used memory of a reachable node's GPUs, as far as they are known."""
+    load = node.get("gpu_load")
+    if not load or node["state"] not in ("alive", "suspect"):
+        return ""
+    busy, used_bytes = load["utilization"], load["used_memory_bytes"]
+    size = "" if used_bytes is None else _rough_size({"cpu_milli": 0, "memory_bytes": used_bytes})
+    return size if busy is None else f"{busy:.0%} {size}".rstrip()
 
 
 def _extra_counts(node: NodeDocument) -> dict[str, str]:
@@ -424,6 +440,7 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
     if node.get("closed_for"):
         notes.append(f"reason: {node['closed_for']}")
     notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]
+    notes += [f"gpu use {load}" for load in (_gpu_load(node),) if load and GPU not in omitted]
     notes += [f"{count} {name} withdrawn" for name, count in node.get("withdrawn", {}).items() if "/" not in name]
     notes += [withdrawal["reason"] for withdrawal in node.get("withdrawals", ())]
     if node.get("suspect"):

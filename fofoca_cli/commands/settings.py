@@ -34,6 +34,8 @@ DURATIONS = (
     "half_life",
     "run_min",
     "preempt_notice",
+    "gpu_idle_notice",
+    "gpu_idle_cancel",
     "patience",
     "grace",
     "job_time_max",

@@ -7,6 +7,8 @@ never run. Rows are built from the response of `GET /v1/jobs?tasks=...`.
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+lazy from msgspec import to_builtins
+
 from fofoca.documents import (
     GrantDocument,
     NodeShareDocument,
@@ -20,6 +22,7 @@ from fofoca_cli.slurm.jobs import JobRow, ListedJob, parse_indices, untried_id
 from node.base.notation.task_ranges import element_number, format_ranges, parse_ranges
 from scheduler.model.ranges import intersect_ranges, ranges_contain, subtract_ranges, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
+lazy from scheduler.model.gpu_usage import combine, from_document
 
 _STATES = {
     "pending": "PENDING", "running": "RUNNING", "succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED",
@@ -192,6 +195,8 @@ def _of_all_members(
     measured_ns = [system_ns for member in results if (system_ns := member.get("system_ns")) is not None]
     system_ns = sum(measured_ns) if len(measured_ns) == len(results) else None
     totals: PartialResultDocument = {"cpu_ns": cpu_ns, "system_ns": system_ns, "memory_peak_bytes": peak_bytes}
+    if any(member.get("gpu") for member in results):
+        totals = {**totals, "gpu": to_builtins(combine(from_document(member.get("gpu")) for member in results))}
     return {**result, **totals, "oom_killed": oom_killed}
 
 

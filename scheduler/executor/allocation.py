@@ -5,8 +5,8 @@ from dataclasses import dataclass
 from scheduler.core.effects import Effects
 from scheduler.core.records import AllocationRecord
 from scheduler.executor.allocation_rows import AllocationRows
-from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor
-from scheduler.model.gpu_usage import GpuTally
+from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor, GpuIdleness
+from scheduler.model.gpu_usage import GpuTally, GpuUsage, combine
 from scheduler.model.messages import Admit
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint, Result
 
@@ -60,11 +60,18 @@ class LocalAllocation:
     """The revision of the latest limit change that the home node requested."""
     result: Result | None = None
     gpus: tuple[GpuTally, ...] = ()
+    idleness: GpuIdleness | None = None
 
     @property
     def live(self) -> bool:
         """Whether the allocation has neither finished nor begun to stop."""
         return self.result is None and not self.stopping
+
+    def gpu_usage(self, run_s: float | None = None) -> GpuUsage | None:
+        """Return the usage of the task's GPUs in its whole run, or else so far."""
+        if not self.gpus:
+            return GpuUsage(len(self.allocation.gpus)) if self.allocation.gpus else None
+        return combine(gpu.usage(gpu.metered_s if run_s is None else run_s) for gpu in self.gpus)
 
     def write(self, fx: Effects) -> None:
         """Persist the state that a restarted agent needs for this allocation."""

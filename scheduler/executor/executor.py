@@ -28,6 +28,7 @@ from scheduler.executor.freezing import PreemptionFreezer
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.gpu_tallies import GpuTallies
 from scheduler.executor.holds import NodeHolds
+from scheduler.executor.idle_gpus import IdleGpus
 from scheduler.executor.instances import InstanceAnnouncer
 from scheduler.executor.leader_updates import OnTaskEnded
 from scheduler.executor.learning import UsageLearning, permission_of
@@ -64,7 +65,6 @@ from scheduler.model.events import (
     ResourcesMeasured,
     StopOrphans,
 )
-from scheduler.model.gpu_usage import combine
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -144,7 +144,7 @@ class Executor(Component):
         self.memory_guard = MemoryGuard(node, self.freezer, self._evict, self.sleeping_sites, self.site_watch)
         self.cpu_guard = CpuGuard(node, self.freezer, self._evict)
         self.device_guard = DeviceGuard(node, self._evict)
-        self._gpu_tallies = GpuTallies(node)
+        self._gpu_tallies = GpuTallies(node, IdleGpus(node, self._send_condition))
         self.disk_guard = DiskGuard(node, self._force_stop)
         self._process_limits = ProcessLimits(node)
         self._cpu_reports = CpuReports(node)
@@ -175,6 +175,7 @@ class Executor(Component):
                     started_unix_s=local.started_unix_s,
                     condition=local.condition,
                     result=local.result,
+                    gpu=local.gpu_usage(),
                 )
         yield from self.ranges.occupants(finished=finished)
 
@@ -420,8 +421,8 @@ class Executor(Component):
             if local.allocation.spec.request.get(WHOLE_NODE):
                 allocatable = self.capacity.allocatable
                 local.result = replace(local.result, whole_node=(allocatable.cpu_milli, allocatable.memory_bytes))
-            if local.gpus:
-                local.result = replace(local.result, gpu=combine(gpu.usage(event.result.run_s) for gpu in local.gpus))
+            if gpu_usage := local.gpu_usage(event.result.run_s):
+                local.result = replace(local.result, gpu=gpu_usage)
             of_shared_gpu = self.device_guard.annotate_result(fx.now, local, local.result)
             local.result = of_shared_gpu or self.memory_guard.annotate_result(local, local.result)
             fx.count(Count.ATTEMPT_ENDED)

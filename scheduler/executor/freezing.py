@@ -160,6 +160,8 @@ class PreemptionFreezer(NodePart):
             condition = replace(local.condition, freeze_totals=local.freeze_totals)
         else:
             condition = local.condition
+        if local.idleness is not None:
+            condition = replace(condition, idleness=local.idleness)
         task = self._frozen.get(local.allocation.id)
         if task is None:
             return condition

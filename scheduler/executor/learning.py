@@ -16,6 +16,7 @@ from scheduler.executor.capacity import NodeCapacity
 from scheduler.model.actions import Publish
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import ResourcesMeasured, TaskUse
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
@@ -43,6 +44,7 @@ class TaskNeed(NamedTuple):
     allocation: Allocation
     most: Resources
     known_s: float
+    gpu: GpuUsage | None = None
 
 
 def permission_of(config: SchedulerConfig) -> OvercommitPolicy:
@@ -125,7 +127,10 @@ class UsageLearning(Component):
             if local.running and local.live and history is not None:
                 cpu_milli = round(self.overcommit.peak_cores.get(str(id_), 0.0) * 1000)
                 yield TaskNeed(
-                    local.allocation, Resources(cpu_milli, round(history.peak)), history.steps * DEFAULT_STEP_S
+                    local.allocation,
+                    Resources(cpu_milli, round(history.peak)),
+                    history.steps * DEFAULT_STEP_S,
+                    local.gpu_usage(),
                 )
 
     def on_gossip(self, value: bytes) -> None:

@@ -4,6 +4,7 @@ from math import inf
 from typing import NamedTuple
 
 from scheduler.model.condition import NO_CONDITION, Condition
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.task import Allocation, Result
 
 
@@ -14,6 +15,7 @@ class Occupant(NamedTuple):
     - `end_s`: the time at which its capacity is expected to become free.
     - `started_unix_s`: its start time, or 0 if that is unknown, as in a range.
     - `result`: its result, if it has finished and its home node has not acknowledged that.
+    - `gpu`: the usage of its GPUs so far.
     """
 
     allocation: Allocation
@@ -23,3 +25,4 @@ class Occupant(NamedTuple):
     started_unix_s: float = 0.0
     condition: Condition = NO_CONDITION
     result: Result | None = None
+    gpu: GpuUsage | None = None

@@ -95,7 +95,7 @@ def encode_bounded(report: Report) -> bytes:
         {"withdrawals": ()},
         no_tags,
         {"trouble": "", "failing": None},
-        {"spare": None, "sites": None},
+        {"spare": None, "sites": None, "gpu_load": None},
         {"runs_digest": None, "withdrawn": ()},
     )
     for cleared_fields in reductions:

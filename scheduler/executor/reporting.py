@@ -25,6 +25,7 @@ from scheduler.executor.report_gossip import ReportGossip
 from scheduler.executor.report_size import split_labels
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.events import ResourcesMeasured
+from scheduler.model.gpu_usage import GpuLoad
 from scheduler.model.messages import ReportUpdate, TasksFailHere
 from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report, SiteLoad
 from scheduler.model.resources import WHOLE, Resources
@@ -88,6 +89,8 @@ class NodeReporter(Component):
         self.leader_updates = LeaderUpdates(shared, self._send_to_leader, hooks.on_local_task_ended)
         self.running_tags = RunningTags()
         self.measured: ResourcesMeasured | None = None
+        self.gpu_load: GpuLoad | None = None
+        """It is published with the next report, and never causes one."""
         self.clock_check = ClockCheck(shared.number, grace_s=CLOCK_GRACE_FACTOR * shared.config.report_interval_s)
         self._recent_shortage = ""
         self._failing: tuple[int, int] | None = None
@@ -163,6 +166,7 @@ class NodeReporter(Component):
             spare=(headroom.cpu_milli, headroom.memory_bytes),
             gpu_reserve=self._config.gpu_reserve,
             sites=self._hooks.site_load(),
+            gpu_load=self.gpu_load,
             withdrawn=measured.withdrawn,
             withdrawals=measured.withdrawals,
         )

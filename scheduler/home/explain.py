@@ -582,7 +582,8 @@ def describe_condition(condition: Condition) -> str:
         current_freeze = f"{cause} since {since}"
         return "; previously ".join(filter(None, (current_freeze, describe_freezes(condition.freeze_totals))))
     kills = f"out of memory: the kernel killed {condition.oom_kills} of its processes" if condition.oom_kills else ""
-    return condition.activity or "; ".join(filter(None, (kills, describe_freezes(condition.freeze_totals))))
+    idle = condition.idleness.describe() if condition.idleness else ""
+    return condition.activity or "; ".join(filter(None, (kills, idle, describe_freezes(condition.freeze_totals))))
 
 
 def describe_freezes(totals: FreezeTotals | None) -> str:

@@ -13,7 +13,8 @@ from scheduler.home.jobs import Job
 from scheduler.home.task_eligibility import eligible_unix_s
 from scheduler.model.allocated import GPU, inferred_grant, task_request
 from scheduler.model.attempt_terms import differing_terms
-from scheduler.model.job import State
+from scheduler.model.gpu_usage import GpuUsage
+from scheduler.model.job import JobSpec, State
 from scheduler.model.resources import Resources
 from scheduler.model.task import Result
 
@@ -64,6 +65,14 @@ class EndedTask(msgspec.Struct, frozen=True, kw_only=True):
     """The time from which no hold, dependency, start time or throttle delayed the first attempt, or 0 if unknown."""
     earlier_runs: tuple[tuple[float, float], ...] = ()
     """The start and end times of the stored attempts before the last one, oldest first."""
+    gpu: GpuUsage | None = None
+    """The measured usage of the task's GPUs in its last attempt."""
+    gpu_type: str = ""
+    """The requested type of GPU, if there is exactly one."""
+    gpu_part_bytes: int | None = None
+    """The size of the task's part of a GPU, if it had one and that is known."""
+    gpu_part: float | None = None
+    """The same as a fraction of the GPU."""
 
     @property
     def is_first_rank(self) -> bool:
@@ -149,6 +158,8 @@ def _make_row(
         nodes = len(job.task(spec.element_of(index)).layout_of(last.attempt)) or spec.gang.nodes
     earlier = [old.result for old in task.previous if old is not last and old.result and old.result.run_s]
     first_start_unix_s = (earlier[0] if earlier else result).started_unix_s
+    part_bytes, part = _gpu_part(spec, result.gpu and result.gpu.size_bytes) if spec.has_gpu_part else (None, None)
+    types = [name.removeprefix(f"{GPU}/") for name, _ in spec.request.extra if name.startswith(f"{GPU}/")]
     return EndedTask(
         job=job.id,
         index=index,
@@ -178,7 +189,18 @@ def _make_row(
         gang_total=total_of(spec.element_of(index), nodes) if spec.gang is not None else msgspec.UNSET,
         eligible_unix_s=min(eligible_unix_s(job, index), first_start_unix_s or inf),
         earlier_runs=tuple((run.started_unix_s, run.ended_unix_s) for run in earlier),
+        gpu=result.gpu,
+        gpu_type=types[0] if len(types) == 1 else spec.gpu.type,
+        gpu_part_bytes=part_bytes,
+        gpu_part=part,
     )
+
+
+def _gpu_part(spec: JobSpec, size_bytes: int | None) -> tuple[int | None, float | None]:
+    """Return a job's part in bytes and as a fraction. Only the measured size of its GPU converts between them."""
+    if spec.gpu.milli:
+        return size_bytes and size_bytes * spec.gpu.milli // 1000, spec.gpu.milli / 1000
+    return spec.gpu.memory_bytes, size_bytes and round(min(1.0, spec.gpu.memory_bytes / size_bytes), 4)
 
 
 def _gang_total(job: Job, index: int, nodes: int) -> tuple[int, int, int] | msgspec.UnsetType:

@@ -167,6 +167,7 @@ class Home(Component):
         )
         self.node_responses = NodeResponses(
             actions=actions,
+            cancel=self._cancel,
             handovers=self.handovers,
             gangs=self.gangs,
             restarts=self._restarts,

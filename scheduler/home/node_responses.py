@@ -5,12 +5,15 @@ attempt receives a stop request. `restart_policy.py` decides the next step after
 gangs.
 """
 
+from collections.abc import Callable
+
 from scheduler.core.effects import Effects
 from scheduler.home import checkpoints
 from scheduler.home.fast_path import FastPath
 from scheduler.home.gang_barrier import member_is_ready
 from scheduler.home.gangs import Gangs
 from scheduler.home.handover import Handovers
+from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
 from scheduler.home.missing_attempts import MissingAttempts
 from scheduler.home.notices import notify_condition, notify_lost
@@ -35,6 +38,7 @@ from scheduler.model.messages import (
     Refused,
     Reserved,
 )
+from scheduler.model.ranges import Ranges
 from scheduler.model.task import NO_ENDPOINT, AllocationId, Endpoint
 from scheduler.placement import addresses
 
@@ -51,6 +55,7 @@ class NodeResponses(HomeComponent):
         quotas: QuotaReporter,
         ranges: HomeRanges,
         missing: MissingAttempts,
+        cancel: Callable[[Effects, Job, str, Ranges], None],
     ) -> None:
         super().__init__(actions)
         self._handovers = handovers
@@ -61,6 +66,7 @@ class NodeResponses(HomeComponent):
         self._quotas = quotas
         self._ranges = ranges
         self._missing = missing
+        self._cancel = cancel
 
     def on_admitted(self, fx: Effects, node: str, response: Admitted) -> None:
         """Record that a node admitted attempts, and stop those that are outdated."""
@@ -188,6 +194,17 @@ class NodeResponses(HomeComponent):
             checkpoints.on_report(fx, job, node, id_, condition.checkpoint)
         if is_current and condition.activity == AWAITING_GANG:
             member_is_ready(fx, job, id_.index)
+        # Only a warning that this home had received earlier has certainly reached the owner.
+        if (
+            is_current
+            and old.idleness
+            and old.idleness.cancel_s
+            and condition.idleness
+            and condition.idleness.is_overdue
+        ):
+            element = job.spec.element_of(id_.index)
+            positions = job.select_positions(((element, element),)) if job.spec.array is not None else ()
+            self._cancel(fx, job, f"cancelled for idleness: {condition.idleness.text}", positions)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
         """Record the result of a current attempt, and acknowledge it unless the job belongs to another ledger."""

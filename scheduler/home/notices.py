@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from scheduler.core.effects import Effects
 from scheduler.home.jobs import Job
 from scheduler.home.lifecycle import Phase, Transition, phase_of
-from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, HealthState
+from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FrozenFor, HealthState
 from scheduler.model.notice import Notice, NoticeKind, format_notice_text
 from scheduler.model.ranges import Ranges
 from scheduler.model.reasons import for_job
@@ -97,7 +97,13 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
         notice = _task_notice(job, index, record=job.tasks[index], kind=kind, text=text)
         fx.notify(replace(notice, unix_s=unix_s))
 
-    if index in job.resumed and old == NO_CONDITION:
+    is_first = index in job.resumed and old == NO_CONDITION
+    idleness = new.idleness
+    is_due = idleness is not None and idleness.notice > (old.idleness.notice if old.idleness else 0)
+    # A home that has restarted may have missed the notice, without which it must not cancel.
+    if idleness is not None and is_due and (idleness.cancel_s or not is_first):
+        notify(NoticeKind.TASK_GPU_IDLE, idleness.describe())
+    if is_first:
         return
     if new.health is not old.health:
         if new.health is HealthState.UNHEALTHY:
@@ -107,17 +113,19 @@ def notify_condition(fx: Effects, job: Job, index: int, old: Condition, new: Con
     if new.checkpoint and new.checkpoint.warning not in ("", old.checkpoint and old.checkpoint.warning):
         notify_no_checkpoint(fx, job, index, new.checkpoint.warning)
     if new.frozen and not old.frozen:
-        if new.frozen_for is None:
-            cause = ""
-        elif new.frozen_for.job == NODE_PRESSURE:
-            cause = "its node ran out of overcommitted resources; it resumes when enough are free"
-        elif new.frozen_for.job == SUSPENDED:
-            cause = "suspended by an operator"
-        else:
-            cause = f"preempted {for_job(new.frozen_for.job)}, which has a higher tier"
-        notify(NoticeKind.TASK_FROZEN, format_notice_text("frozen", cause))
+        notify(NoticeKind.TASK_FROZEN, format_notice_text("frozen", _freeze_cause(new.frozen_for)))
     elif old.frozen and not new.frozen:
         notify(NoticeKind.TASK_THAWED, "resumed")
+
+
+def _freeze_cause(frozen_for: FrozenFor | None) -> str:
+    if frozen_for is None:
+        return ""
+    if frozen_for.job == NODE_PRESSURE:
+        return "its node ran out of overcommitted resources; it resumes when enough are free"
+    if frozen_for.job == SUSPENDED:
+        return "suspended by an operator"
+    return f"preempted {for_job(frozen_for.job)}, which has a higher tier"
 
 
 def _notify_task(

@@ -10,6 +10,7 @@ from typing import Annotated
 import msgspec
 
 from scheduler.model.checkpoint import CheckpointReport
+from scheduler.model.formatting import format_duration
 
 TEXT_MAX = 400
 
@@ -45,6 +46,23 @@ class FreezeTotals(msgspec.Struct, frozen=True, gc=False, array_like=True):
     sum_s: float = 0.0
 
 
+class GpuIdleness(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """A task's GPUs that have been idle for long (see `executor/idle_gpus.py`)."""
+
+    text: Text
+    notice: int = 0
+    """A number that rises whenever the owner must be notified. It is 0 if earlier notices cover these GPUs."""
+    cancel_s: float = 0.0
+    """The further idle time after the notice for which the task is cancelled, or 0 for never."""
+    is_overdue: bool = False
+
+    def describe(self) -> str:
+        if not self.cancel_s:
+            return self.text
+        delay = format_duration(self.cancel_s)
+        return f"{self.text}; unless that changes, the task is cancelled {delay} after this notice"
+
+
 class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
     """The transient status of a task, as reported by its node."""
 
@@ -63,6 +81,7 @@ class Condition(msgspec.Struct, frozen=True, gc=False, array_like=True):
     checkpoint: CheckpointReport | None = None
     oom_kills: int = 0
     """The number of the task's processes that the kernel has killed for lack of memory."""
+    idleness: GpuIdleness | None = None
 
 
 NO_CONDITION = Condition()

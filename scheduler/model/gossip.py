@@ -14,6 +14,7 @@ from scheduler.model.events import (
     MemberLeft,
     MemberUp,
 )
+from scheduler.model.gpu_usage import GpuLoad
 from scheduler.model.report import Report, SiteLoad
 from scheduler.model.resources import Resources
 
@@ -49,6 +50,7 @@ class Load(msgspec.Struct, frozen=True, gc=False, array_like=True):
     unix_s: int
     spare: tuple[int, int] | None = None
     sites: SiteLoad | None = None
+    gpu_load: GpuLoad | None = None
 
 
 LOAD_FIELDS = Load.__struct_fields__[2:]

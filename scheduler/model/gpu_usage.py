@@ -24,6 +24,14 @@ class GpuUsage(msgspec.Struct, frozen=True, gc=False):
     energy_joules: int | None = None
 
 
+class GpuLoad(msgspec.Struct, frozen=True, gc=False, array_like=True):
+    """The mean utilization, the used memory and the power of a node's GPUs."""
+
+    percent: int | None = None
+    memory_bytes: int | None = None
+    watts: int | None = None
+
+
 class GpuTally(msgspec.Struct, frozen=True, gc=False):
     """The sums of the readings of one of a running task's GPUs."""
 
@@ -36,6 +44,8 @@ class GpuTally(msgspec.Struct, frozen=True, gc=False):
     metered_s: float = 0.0
     joules: float = 0.0
     """The energy during `metered_s`."""
+    notices: int = 0
+    """How often the owner has been notified that the GPU is idle."""
 
     def usage(self, run_s: float) -> GpuUsage:
         """Return the usage of a run. The mean power also counts for any time without readings."""
@@ -59,6 +69,15 @@ def combine(parts: Iterable[GpuUsage | None]) -> GpuUsage | None:
         if_known(min, [usage.size_bytes for usage in usages]),
         if_known(sum, [usage.energy_joules for usage in usages]),
     )
+
+
+def combine_measured(tasks: Iterable[GpuUsage | None]) -> GpuUsage | None:
+    """Return the usage of independent tasks together, without those that ended before their first reading."""
+    return combine(usage for usage in tasks if usage is not None and usage != GpuUsage(usage.gpus))
+
+
+def from_document(document: object) -> GpuUsage | None:
+    return msgspec.convert(document, GpuUsage | None)
 
 
 def if_known[T, R](function: Callable[[list[T]], R], values: Sequence[T | None]) -> R | None:

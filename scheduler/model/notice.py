@@ -35,6 +35,7 @@ class NoticeKind(enum.StrEnum):
     TASK_OOM = "task.out-of-memory"  # The kernel killed one of its processes.
     TASK_NO_CHECKPOINT = "task.no-checkpoint"  # Its artifacts were no complete save.
     TASK_DEVICE_ERROR = "task.device-error"  # Its GPU reported an error.
+    TASK_GPU_IDLE = "task.gpu-idle"
     TASK_RESTARTED = "task.restarted"  # Exited, and will be retried.
     TASK_MOVED = "task.moved"  # Evicted, and will be retried.
     TASK_LOST = "task.lost"  # Its node failed, and it will be retried.

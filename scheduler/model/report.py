@@ -4,6 +4,7 @@ from typing import Annotated
 
 import msgspec
 
+from scheduler.model.gpu_usage import GpuLoad
 from scheduler.model.resources import Resources
 
 LEDGER_UNREACHABLE = "its ledger is unreachable"
@@ -144,6 +145,7 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     all_runs: str = ""
     """All tags, if `runs` omits some. Only direct messages have space for them, and gossip has not."""
     sites: SiteLoad | None = None
+    gpu_load: GpuLoad | None = None
     withdrawn: tuple[tuple[str, int], ...] = ()
     """The devices that are not allocatable until they have recovered, as in `Resources.extra`."""
     withdrawals: tuple[Withdrawal, ...] = ()

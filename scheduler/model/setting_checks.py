@@ -56,6 +56,8 @@ BOUNDS: dict[str, tuple[float, float, str]] = {
     "user_submitted_jobs_max": COUNT,
     "job_time_max_s": TIME_LIMIT,
     "preempt_notice_s": (0, 86_400, "Use a duration of up to one day."),
+    "gpu_idle_notice_s": SECONDS,
+    "gpu_idle_cancel_s": SECONDS,
     "usage_reset_unix_s": (0, 1e11, "Use a Unix timestamp in seconds."),
     "priority_s": SECONDS,
     "share_s": SECONDS,
@@ -133,6 +135,13 @@ def check_setting(name: str, value: AnySetting | None) -> None:
                 "constraints",
                 len(value.constraints),
                 "A partition can have at most 8 constraints.",
+            )
+            expected = "A job is cancelled only after a notice. Set gpu_idle_notice too."
+            require(
+                value.gpu_idle_notice_s or not value.gpu_idle_cancel_s,
+                "gpu_idle_cancel_s",
+                value.gpu_idle_cancel_s,
+                expected,
             )
             default_s = value.time_limit_default_s or 0
             maximum_s = value.time_limit_max_s

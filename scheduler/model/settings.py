@@ -83,6 +83,10 @@ class Partition(Setting, frozen=True, tag="partition"):
     """The default MPI type of the steps of Slurm jobs: pmix, pmi2 or none."""
     shards_per_gpu: int = 8
     """The number of Slurm's shards into which each GPU is divided."""
+    gpu_idle_notice_s: float = 1800.0
+    """How long a task's GPU is idle before its owner is notified. 0 means never."""
+    gpu_idle_cancel_s: float = 0.0
+    """How long the GPU may stay idle after that notice before a batch task is cancelled. 0 means forever."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -353,6 +357,8 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 
 
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
+    (Partition, "gpu_idle_notice_s"): 11,
+    (Partition, "gpu_idle_cancel_s"): 11,
     (Policy, "strict"): 11,
     (Partition, "shards_per_gpu"): 11,
     (Policy, "public_queue"): 11,

@@ -153,7 +153,7 @@ class Result(msgspec.Struct, frozen=True, gc=False):
     checkpoint: CheckpointReport | None = None
     """The last complete save of an attempt that can be resumed. It is None in results from release 0.10 or older."""
     gpu: GpuUsage | None = None
-    """None if the attempt had no GPU, or if it ended before the first reading."""
+    """None if the attempt had no GPU."""
 
     @property
     def success(self) -> bool:

@@ -16,6 +16,7 @@ from scheduler.home.user_holds import is_blocked
 from scheduler.model.attempt_terms import differing_terms
 from scheduler.model.condition import NO_CONDITION, HealthState
 from scheduler.model.evictions import evictions
+from scheduler.model.gpu_usage import combine
 from scheduler.model.job import ArrayRange, FormerTerms, PendingReason, State
 from scheduler.model.ranges import Ranges, RangeSequence, index_ranges, intersect_ranges, ranges_contain, union_ranges
 from scheduler.model.reasons import DEADLINE_CODE, MISSED_DEADLINE
@@ -105,7 +106,10 @@ def _with_usage_of_all_ranks(job: Job, element: TaskView) -> TaskView:
         peak_bytes = max(part.memory_peak_bytes for part in results)
         measured_ns = [part.system_ns for part in results if part.system_ns is not None]
         system_ns = sum(measured_ns) if len(measured_ns) == len(results) else None
-        return msgspec.structs.replace(result, cpu_ns=cpu_ns, system_ns=system_ns, memory_peak_bytes=peak_bytes)
+        gpu = combine(part.gpu for part in results)
+        return msgspec.structs.replace(
+            result, cpu_ns=cpu_ns, system_ns=system_ns, memory_peak_bytes=peak_bytes, gpu=gpu
+        )
 
     previous = tuple(
         msgspec.structs.replace(run, result=combined(run.result, run.attempt, run.layout or ()))

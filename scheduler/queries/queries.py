@@ -21,6 +21,7 @@ from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import ContainerEnded
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import WarningCode, WarningText, as_advice, as_cost, as_delay
@@ -360,6 +361,11 @@ class Queries(LedgerQueries, WorkloadQueries):
     def needs(self) -> list[TaskNeed]:
         executor = self._parts.executor
         return list(executor.learning.needs(executor.individual_allocations()))
+
+    def gpu_usage(self, id_: AllocationId) -> GpuUsage | None:
+        """Return the usage of a local task's GPUs so far, or None if it has none or is not running."""
+        local = self._parts.executor.individual_allocations().get(id_)
+        return local.gpu_usage() if local is not None and local.running else None
 
     def suspended_s(self) -> dict[AllocationId, float]:
         """Map each local allocation that was ever frozen to the time that its time limit does not count."""

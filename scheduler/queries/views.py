@@ -9,6 +9,7 @@ from scheduler.home.aliases import JobAlias
 from scheduler.model.checkpoint import Checkpoint
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals
 from scheduler.model.evictions import Eviction
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.job import FormerTerms, JobSpec, State
 from scheduler.model.reasons import Limit
 from scheduler.model.report import Report
@@ -169,6 +170,8 @@ class HeldTask(msgspec.Struct, frozen=True):
     used_cpu_milli: int | None = None
     """The mean CPU use during the last sampling interval, or None if the task has not been measured."""
     used_memory_bytes: int | None = None
+    gpu: GpuUsage | None = None
+    """The usage of its GPUs since its start, or None if it has none."""
 
 
 class QueueLength(NamedTuple):
@@ -231,6 +234,7 @@ def held_task(held: Occupant, home_status: str) -> HeldTask:
         memory_bytes=allocation.spec.request.memory_bytes,
         ended=result.describe() if result is not None else "",
         home_away=home_status,
+        gpu=held.gpu,
     )
 
 

@@ -96,7 +96,11 @@ ACCOUNTING_LIMITS = frozenset(
     if feature.partition(".")[0] in _LIMITED.split() and feature.endswith(("_max", "_max_s", "_min"))
 )
 """The limits of users, accounts, associations and QOS."""
-NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups", "job.gpu_milli", "job.gpu_memory_mib", "job.ignored"}
+NEVER_SIMULATED = (
+    _NOTICES
+    | USAGE_RESETS
+    | {"partition.groups", "partition.gpu_idle_cancel_s", "job.gpu_milli", "job.gpu_memory_mib", "job.ignored"}
+)
 """A trace records neither Unix groups nor how a job reacts to a signal."""
 WITHOUT_EFFECT = (
     # A trace records the final request of each job, so defaults do not matter.
@@ -107,7 +111,7 @@ WITHOUT_EFFECT = (
     | _features("reservation", "users accounts")
     # The remaining fields do not concern the scheduling of batch jobs.
     | _features("job", "carried backlog")
-    | _features("partition", "default_for_services sandbox propagate mpi shards_per_gpu")
+    | _features("partition", "default_for_services sandbox propagate mpi shards_per_gpu gpu_idle_notice_s")
     | _features("account", "description organization coordinators")
     | _features("qos", "description")
     | _features("safety", "final_removal")

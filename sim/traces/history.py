@@ -13,6 +13,7 @@ from typing import IO
 from msgspec.structs import replace
 
 from scheduler.home.history import EndedTask
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.layout import task_label
 from sim.errors import BadTrace
 from sim.replay.tasks import Visit
@@ -27,7 +28,8 @@ COLUMNS = (
     "job", "index", "name", "owner", "account", "kind", "batch", "state", "node", "attempt", "exit_code",
     "submit_unix_s", "start_unix_s", "end_unix_s", "run_s", "limit_s", "processors", "cpu_milli", "memory_bytes",
     "gang", "cpu_used_s", "memory_peak_bytes", "ran", "partition", "nodes", "gpus", "job_memory_bytes", "job_gpus",
-    "qos", "held_s", "eligible_unix_s", "earlier_runs",
+    "qos", "held_s", "eligible_unix_s", "earlier_runs", "gpu_utilization", "gpu_memory_peak_bytes", "gpu_size_bytes",
+    "gpu_energy_joules", "gpu_part", "gpu_part_bytes", "gpu_type",
 )  # fmt: skip
 NOTE_COLUMN = "export_note"
 BATCH = Mapping(
@@ -167,6 +169,9 @@ def _row(task: EndedTask) -> Iterator[object]:
     yield round(task.held_s, 3)
     yield _time(task.eligible_unix_s)
     yield " ".join(f"{_time(start_s)}/{_time(end_s)}" for start_s, end_s in task.earlier_runs)
+    gpu = task.gpu or GpuUsage(0)  # The writer leaves a cell with None blank.
+    yield from (gpu.utilization, gpu.memory_peak_bytes, gpu.size_bytes, gpu.energy_joules)
+    yield from (task.gpu_part, task.gpu_part_bytes, task.gpu_type)
 
 
 def _time(unix_s: float) -> object:

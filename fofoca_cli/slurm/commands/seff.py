@@ -1,7 +1,7 @@
 """seff: report how much of its requested resources a job used, and recommend future requests."""
 
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Any
 
 from fofoca.documents import TaskDocument
@@ -14,10 +14,11 @@ from fofoca_cli.slurm.options.job_selection import ResolvedIds, matches_selector
 from fofoca_cli.slurm.options.option_parser import OptionError, table_of
 from fofoca_cli.slurm.own_job import parse_current_job
 from fofoca_cli.support.task_pages import tasks_from
-from node.agent.notify.advice import JobUsage, advice, summarize_usage
+from node.agent.notify.advice import JobUsage, advice, format_energy, summarize_usage
 from node.base.errors import InvalidValue
 from node.base.notation.task_ranges import format_ranges
 from scheduler.model.formatting import format_elapsed
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.ranges import Ranges, ranges_contain
 lazy from fofoca_cli.slurm.output.job_columns import group_name
 
@@ -82,6 +83,7 @@ def _report(agent: AgentClient, job: ListedJob, ranges: Ranges) -> list[str]:
         *report,
         *_efficiency(line, usage, sum(row.core_s for row in rows)),
         *_memory_lines(line, usage, request.get("memory_bytes", 0)),
+        *_gpu_lines(usage.gpu or GpuUsage(0)),
         *(f"Advice: {suggestion}" for suggestion in advice({**line.asked, **request}, usage)),
     ]
 
@@ -131,6 +133,16 @@ def _memory_lines(line: JobRow, usage: JobUsage, requested_bytes: int) -> list[s
     efficiency = f"{_percent(usage.peak_bytes, requested_bytes)} of {_size(requested_bytes)}"
     scope = " per node" if line.node_count > 1 else ""
     return [f"Memory Utilized: {_size(usage.peak_bytes)}", f"Memory Efficiency: {efficiency}{scope}"]
+
+
+def _gpu_lines(gpu: GpuUsage) -> Iterator[str]:
+    if gpu.utilization is not None:
+        yield f"GPU Efficiency: {_percent(gpu.utilization, 1)}"
+    if gpu.memory_peak_bytes is not None:
+        size = f" of {_size(gpu.size_bytes)}" if gpu.size_bytes else ""
+        yield f"GPU Memory Utilized: {_size(gpu.memory_peak_bytes)}{size} per GPU"
+    if gpu.energy_joules is not None:
+        yield f"GPU Energy: {format_energy(gpu.energy_joules)}"
 
 
 def _percent(part: float, whole: float) -> str:

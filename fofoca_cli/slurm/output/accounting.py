@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
-from fofoca.documents import StepDocument, TaskStepsDocument
+from fofoca.documents import GpuUsageDocument, StepDocument, TaskStepsDocument
 from fofoca_cli.slurm.cluster_name import cluster_name
 from fofoca_cli.slurm.job_listing import earlier_attempts, lines
 from fofoca_cli.slurm.jobs import CRASHES, JobRow, ListedJob
@@ -41,6 +41,9 @@ class Usage(NamedTuple):
     peak_node: str = ""
     read_bytes: int | None = None
     written_bytes: int | None = None
+    gpu: GpuUsageDocument | None = None
+    """The usage of all of a job's GPUs. It is not divided between steps, and counts for the script."""
+    gpu_nodes: int = 1
 
 
 class AccountingRecord(NamedTuple):
@@ -66,7 +69,7 @@ class AccountingRecord(NamedTuple):
             return self.measured
         cpu_s = (self.line.result.get("cpu_ns") or 0) / 1e9
         system_ns = self.line.result.get("system_ns") if cpu_s else 0
-        return Usage(cpu_s, None if system_ns is None else min(cpu_s, system_ns / 1e9))
+        return Usage(cpu_s, None if system_ns is None else min(cpu_s, system_ns / 1e9), gpu=self.line.result.get("gpu"))
 
     @property
     def task_count(self) -> int:
@@ -124,7 +127,11 @@ def _steps(line: JobRow, task_reports: Sequence[TaskStepsDocument]) -> Iterator[
             return
     if not line.end_unix_s and task_report:
         line = line.replace(
-            result={"cpu_ns": task_report["cpu_s"] * 1e9, "memory_peak_bytes": task_report["memory_bytes"]}
+            result={
+                "cpu_ns": task_report["cpu_s"] * 1e9,
+                "memory_peak_bytes": task_report["memory_bytes"],
+                "gpu": task_report.get("gpu"),
+            }
         )
     if line.asked.get("directory"):
         yield AccountingRecord(_batch(line), "batch", line.name, line.tasks, measured=_script_usage(line, steps))
@@ -154,7 +161,9 @@ def _script_usage(line: JobRow, steps: Sequence[StepDocument]) -> Usage:
     system_s = total.system_s
     if system_s is not None:
         system_s = min(cpu_s, max(0.0, system_s - sum(usage.system_s or 0.0 for usage in counted)))
-    return Usage(cpu_s, system_s, peak_bytes, peak_bytes, line.nodes[0] if len(line.nodes) == 1 else "")
+    peak_node = line.nodes[0] if len(line.nodes) == 1 else ""
+    gpu_nodes = max(1, len(line.nodes)) if line.end_unix_s else 1
+    return Usage(cpu_s, system_s, peak_bytes, peak_bytes, peak_node, gpu=total.gpu, gpu_nodes=gpu_nodes)
 
 
 def _batch(line: JobRow) -> JobRow:
@@ -290,8 +299,31 @@ def _tres(which: str, record: AccountingRecord) -> str:
     elif which == "Tot":
         cpu = format_elapsed(record.usage.cpu_s)
         memory_bytes = memory_bytes and memory_bytes * record.task_count
-    values = {"cpu": cpu, "mem": _kilobytes(memory_bytes)}
+    values = {"cpu": cpu, **_gpu_tres(which, record.usage), "mem": _kilobytes(memory_bytes)}
     return ",".join(f"{name}={value}" for name, value in values.items() if value)
+
+
+def _gpu_tres(which: str, usage: Usage) -> dict[str, str]:
+    """Format the usage of GPUs. As in Slurm, those of a node are added up, so two busy ones have 200."""
+    gpu = usage.gpu
+    if not gpu or (which in ("Max", "Min") and usage.gpu_nodes > 1):
+        return {}
+    nodes = usage.gpu_nodes if which == "Ave" else 1
+    joules, memory_bytes, busy = gpu["energy_joules"], gpu["total_memory_peak_bytes"], gpu["utilization"]
+    return {
+        "energy": "" if joules is None else str(joules // nodes),
+        "gres/gpumem": "" if memory_bytes is None else f"{memory_bytes // nodes >> 20}M",
+        "gres/gpuutil": "" if busy is None else str(round(100 * busy * gpu["gpus"] / nodes)),
+    }
+
+
+def _energy(record: AccountingRecord, *, is_raw: bool = False) -> str:
+    """Format the energy of the GPUs in joules, with a decimal prefix unless `is_raw`."""
+    joules = record.usage.gpu["energy_joules"] if record.usage.gpu else None
+    if joules is None:
+        return ""
+    power = 0 if is_raw else (len(str(joules)) - 1) // 3
+    return f"{joules / 1000**power:.2f}{UNITS[power - 1]}" if power else str(joules)
 
 
 def _job_only(value: Callable[[JobRow], str]) -> Callable[[AccountingRecord], str]:
@@ -391,11 +423,12 @@ _TABLE: tuple[tuple[str, int, Callable[[AccountingRecord], str]], ...] = (
     ("Restarts", 8, _job_only(lambda line: str(line.restarts))),
     ("WCKey", 10, _job_only(lambda _: "")),
     ("Planned", 10, _job_only(lambda line: format_elapsed(line.waited_s(line.eligible_unix_s)))),
-    ("ConsumedEnergy", 14, lambda _: "0"),
+    ("ConsumedEnergy", 14, _energy),
+    ("ConsumedEnergyRaw", 17, partial(_energy, is_raw=True)),
 )
 
 UNSUPPORTED_COLUMNS = (
-    "AssocID AveCPUFreq AvePages BlockID ConsumedEnergyRaw Container DBIndex Extra Flags MaxDiskReadNode "
+    "AssocID AveCPUFreq AvePages BlockID Container DBIndex Extra Flags MaxDiskReadNode "
     "MaxDiskReadTask MaxDiskWriteNode MaxDiskWriteTask MaxPages MaxPagesNode MaxPagesTask MaxVMSizeNode MaxVMSizeTask "
     "McsLabel MinCPUNode MinCPUTask "
     "PlannedCPU PlannedCPURAW QOSRAW ReqCPUFreq ReqCPUFreqGov ReqCPUFreqMax ReqCPUFreqMin ReservationId SystemComment "

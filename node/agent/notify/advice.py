@@ -10,11 +10,17 @@ from dataclasses import dataclass
 from typing import Any
 
 from scheduler.model.formatting import format_duration, format_size
+from scheduler.model.gpu_usage import GpuUsage, combine_measured, from_document
 
 MEMORY_SAVING_MIN = 256 << 20
 HEADROOM = 1.25
 """The ratio of the suggested amount to the measured usage."""
 LIMIT_S_MIN = 3600.0
+GPU_RUN_S_MIN = 60.0
+"""A shorter run has too few readings of its GPUs."""
+GPU_BUSY_MIN = 0.5
+"""The utilization from which a job uses its GPUs well, and would be slowed by sharing them."""
+GPU_PART_MIN = 1 << 30
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,6 +34,7 @@ class JobUsage:
     longest_s: float
     has_success: bool
     """Whether a task ran to completion. Otherwise the run times do not show how much time the job needs."""
+    gpu: GpuUsage | None = None
 
 
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
@@ -47,6 +54,7 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
         peak_bytes=max(attempt["memory_peak_bytes"] for attempt in attempts),
         longest_s=max(run_times_s),
         has_success=any(task["state"] == "succeeded" for task in tasks),
+        gpu=combine_measured(from_document(attempt.get("gpu")) for attempt in attempts),
     )
 
 
@@ -68,7 +76,45 @@ def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
     if usage.has_success and limit_s and limit_s > LIMIT_S_MIN and usage.longest_s * 4 < limit_s:
         requested, ran = map(format_duration, (limit_s, usage.longest_s))
         lines.append(f"requested a time limit of {requested} but ran for {ran}: jobs with shorter limits start sooner")
+    if usage.gpu is not None and usage.has_success and usage.longest_s >= GPU_RUN_S_MIN:
+        gpus = request.get("extra", {}).get("gpu", 0)
+        lines += gpu_advice(usage.gpu, gpus, 0 if gpus else request.get("gpu", {}).get("memory_bytes", 0))
     return lines
+
+
+def gpu_advice(usage: GpuUsage, gpus: int, part_bytes: int) -> list[str]:
+    """Return at most one line for tasks that each requested a number of whole `gpus`, or a part of one."""
+    busy, peak_bytes = usage.utilization, usage.memory_peak_bytes
+    enough_bytes = max(GPU_PART_MIN, (peak_bytes or 0) * HEADROOM)
+    is_underused = busy is not None and busy < GPU_BUSY_MIN
+    if (gpus or part_bytes) and busy == 0 and peak_bytes == 0:
+        return ["did not use its GPUs: check that the program finds them, or request none"]
+    if gpus > 1 and is_underused:
+        return [f"requested {gpus} GPUs but kept them {busy:.0%} busy: check that the program uses them all"]
+    if not peak_bytes:
+        return []
+    used, option = format_size(peak_bytes), f"--gpu-memory {_as_request(enough_bytes)}"
+    if gpus == 1 and is_underused and 2 * enough_bytes <= (usage.size_bytes or 0):
+        return [f"requested a whole GPU but kept it {busy:.0%} busy and used {used}: {option} instead would share it"]
+    if part_bytes > max(2 * peak_bytes, enough_bytes):
+        return [f"requested {format_size(part_bytes)} of GPU memory but used {used}: {option} would be enough"]
+    return []
+
+
+def describe_gpus(usage: GpuUsage | None, *, with_energy: bool = True) -> str:
+    """Return the known values, such as "85% busy, peak 12G, 250.0 Wh"."""
+    usage = usage or GpuUsage(0)
+    facts = (
+        None if usage.utilization is None else f"{usage.utilization:.0%} busy",
+        None if usage.memory_peak_bytes is None else f"peak {format_size(usage.memory_peak_bytes)}",
+        format_energy(usage.energy_joules) if with_energy and usage.energy_joules is not None else None,
+    )
+    return ", ".join(filter(None, facts))
+
+
+def format_energy(joules: float) -> str:
+    watt_hours = joules / 3600
+    return f"{watt_hours:.1f} Wh" if watt_hours < 1000 else f"{watt_hours / 1000:,.2f} kWh"
 
 
 def _as_request(size_bytes: float) -> str:

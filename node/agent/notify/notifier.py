@@ -135,7 +135,7 @@ class Notifier:
         self._jobs = jobs
         self._address_policy = AddressPolicy(addresses, [ip_network(text) for text in settings.url_networks])
         self._webhooks = Webhooks(self._address_policy, settings.use_proxy, settings.proxy_hosts)
-        self._already_queued: dict[tuple[int, Occasion], None] = {}
+        self._already_queued: dict[str, None] = {}
         self._due: list[Notification] = []
         self._waiting: Counter[str] = Counter()
         self._wake = trio.Event()
@@ -198,12 +198,14 @@ class Notifier:
                 if spec.notify.url or spec.notify.mail:
                     self._enqueue(notice, occasion, spec)
 
-    def _enqueue(self, notice: Notice, occasion: Occasion, spec: JobSpec) -> None:
+    def _enqueue(self, notice: Notice, occasion: str, spec: JobSpec) -> None:
         subscription = spec.notify
         if occasion is Occasion.FAIL and Occasion.FAIL not in subscription.on:
             occasion = Occasion.END
-        deduplication_key = (notice.job, occasion)
-        if occasion not in subscription.on or deduplication_key in self._already_queued:
+        # The tasks of an array can be idle by the thousand, and a long job can be warned again.
+        day = int(time.time() // 86_400) if occasion == texts.GPU_IDLE else ""
+        deduplication_key = f"{notice.job}-{occasion}{day}"
+        if occasion not in (*subscription.on, texts.GPU_IDLE) or deduplication_key in self._already_queued:
             return
         self._already_queued[deduplication_key] = None
         if len(self._already_queued) > DEDUPLICATION_MAX:
@@ -219,29 +221,31 @@ class Notifier:
             owner = jobs[0].owner
             if not is_below_threshold(self._waiting[owner], self._waiting.total(), WAITING_MAX):
                 log.warning(
-                    "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=occasion.value
+                    "notification dropped: too many are pending", job=notice.job, owner=owner, occasion=str(occasion)
                 )
                 return
             job = msgspec.to_builtins(render.summary(jobs[0]))
-            notifications = list(self._build_notifications(occasion, job, subscription, notice.attempt))
+            body = [notice.text] if occasion == texts.GPU_IDLE else texts.lines(job)
+            notifications = list(
+                self._build_notifications(f"{deduplication_key}-{notice.attempt}", occasion, job, subscription, body)
+            )
             self._waiting[owner] += len(notifications)
             self._due += notifications
             self._wake.set()
 
     def _build_notifications(
-        self, occasion: Occasion, job: Mapping[str, Any], subscription: Notify, attempt: int
+        self, key: str, occasion: str, job: Mapping[str, Any], subscription: Notify, body: Sequence[str]
     ) -> Iterator[Notification]:
-        key = f"{job['id']}-{occasion.value}-{attempt}"
         now = time.time()
         if subscription.url:
             truncated_job = {**job, "listed": job["listed"][:TASKS_INCLUDED_MAX]}
-            content = texts.document(occasion, truncated_job, self._cluster).decode()
+            content = texts.document(occasion, truncated_job, self._cluster, body).decode()
             yield Notification(
                 key=f"{key}-url", to=subscription.url, subject="", content=content, since_unix_s=now, owner=job["owner"]
             )
         for number, address in enumerate(subscription.addresses):
             subject = texts.subject(occasion, job)
-            content = "\n".join(texts.lines(job))
+            content = "\n".join(body)
             yield Notification(
                 key=f"{key}-mail{number or ''}",
                 to=address,
@@ -345,7 +349,9 @@ class Notifier:
             await self._webhooks.call(notification.to, content, notification.key, notification.owner)
 
 
-def _occasion(notice: Notice) -> Occasion | None:
+def _occasion(notice: Notice) -> str | None:
+    if notice.kind == NoticeKind.TASK_GPU_IDLE:
+        return texts.GPU_IDLE
     if notice.state:
         if notice.state in ("failed", "lost"):
             return Occasion.FAIL

@@ -8,18 +8,28 @@ from collections.abc import Iterable, Mapping
 from html import escape
 from typing import Any
 
-from node.agent.notify.advice import advice, summarize_usage
+from node.agent.notify.advice import advice, describe_gpus, summarize_usage
 from node.base.plain_text import printable
 from scheduler.model.formatting import abbreviate_list, format_duration, format_elapsed, format_size
 from scheduler.model.spec.notify import Occasion
 
-OCCASION_NAMES = {Occasion.BEGIN: "Began", Occasion.END: "Ended", Occasion.FAIL: "Failed", Occasion.REQUEUE: "Requeued"}
+GPU_IDLE = "gpu-idle"
+"""An occasion that every recipient of a job gets, because a cancellation may follow."""
+OCCASION_NAMES: dict[str, str] = {
+    GPU_IDLE: "Idle GPU",
+    Occasion.BEGIN: "Began",
+    Occasion.END: "Ended",
+    Occasion.FAIL: "Failed",
+    Occasion.REQUEUE: "Requeued",
+}
 STATES = {"succeeded": "COMPLETED", "failed": "FAILED", "cancelled": "CANCELLED", "lost": "NODE_FAIL"}
 
 
-def subject(occasion: Occasion, job: Mapping[str, Any]) -> str:
+def subject(occasion: str, job: Mapping[str, Any]) -> str:
     """Return the subject, such as `Slurm Job_id=1001 Name=fit Ended, Run time 00:02:00, COMPLETED, ExitCode 0`."""
     prefix = f"Slurm Job_id={job['id']} Name={job['asked'].get('title') or job['name']} {OCCASION_NAMES[occasion]}"
+    if occasion == GPU_IDLE:
+        return prefix
     if occasion in (Occasion.BEGIN, Occasion.REQUEUE):
         return f"{prefix}, Queued time {format_elapsed(job.get('started_unix_s', 0.0) - job['submitted_unix_s'])}"
     results = [task["result"] for task in job.get("listed", ()) if task.get("result")]
@@ -60,6 +70,8 @@ def lines(job: Mapping[str, Any]) -> list[str]:
         run_time, cpu_time = map(format_duration, (usage.longest_s, usage.cpu_s))
         memory = f" and {format_size(usage.peak_bytes)} of memory" if usage.peak_bytes else ""
         texts.append(f"ran {run_time}, used {cpu_time} of CPU{memory}")
+        if gpus := describe_gpus(usage.gpu):
+            texts.append(f"GPUs: {gpus}")
         texts += advice(_listed_request(job), usage)
     failed_task = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)
     if failed_task is not None:
@@ -80,7 +92,7 @@ def chat_text(text_lines: Iterable[str]) -> str:
     return escape("\n".join(map(printable, text_lines)), quote=False)
 
 
-def document(occasion: Occasion, job: Mapping[str, Any], cluster: str) -> bytes:
+def document(occasion: str, job: Mapping[str, Any], cluster: str, body: Iterable[str]) -> bytes:
     """Return the JSON payload for a webhook."""
-    text = chat_text([subject(occasion, job), *lines(job)])
+    text = chat_text([subject(occasion, job), *body])
     return json.dumps({"text": text, "occasion": occasion, "cluster": cluster, "job": dict(job)}).encode()

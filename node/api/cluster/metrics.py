@@ -101,6 +101,9 @@ class NodeCollector:
             yield gauge(f"node_{name}_memory_bytes", f"Memory that the node {help_text}.", amounts.memory_bytes)
         yield gauge("node_permitted_cpu_cores", "Maximum cores that the node may commit.", cores)
         yield gauge("node_permitted_memory_bytes", "Maximum memory that the node may commit.", memory_bytes)
+        for field, (name, help_text) in GPU_LOAD.items():
+            if (value := getattr(local_node.gpu_load, field, None)) is not None:
+                yield gauge(name, help_text, value)
         yield gauge("node_containers", "Containers on the node.", local_node.containers)
         yield gauge("node_accepting", "Whether the node accepts new tasks.", int(local_node.accepting))
         yield gauge("node_suspect", "Whether an array recently avoided the node.", int(bool(local_node.suspect)))
@@ -186,6 +189,11 @@ class NodeCollector:
 
 AMOUNTS = {"capacity": "has", "allocatable": "offers to tasks", "committed": "has committed", "used": "uses"}
 """The amounts reported for each node, with the verb phrase for their help text."""
+GPU_LOAD = {
+    "utilization": ("node_gpu_utilization_ratio", "Mean utilization of the node's GPUs."),
+    "used_memory_bytes": ("node_used_gpu_memory_bytes", "Memory in use on the node's GPUs."),
+    "power_watts": ("node_gpu_power_watts", "Power that the node's GPUs draw."),
+}
 GAUGES = {
     "health": "health_score",
     "loop_lag_s": "loop_lag_seconds",

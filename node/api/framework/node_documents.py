@@ -16,6 +16,7 @@ from cluster.hosts import HostProfile
 from node.api.framework.services import Services
 from node.api.schema.documents import (
     Amounts,
+    GpuLoadDocument,
     MemberDocument,
     NodeDocument,
     NodeReservationDocument,
@@ -205,6 +206,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
     report = _failed_host_report(failed_host, failover_node) if failed_host else facts.report
     if facts.cordon is not None and not (failed_host and facts.cordon.accepting):
         report = facts.cordon.shown_in(report)
+    load = report.gpu_load
     closed_for, closed_by, closed_unix_s = report.closed_for
     labels = {**dict(report.labels), "node": facts.name}
     partitions = [
@@ -235,6 +237,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         closed_by=closed_by,
         closed_unix_s=closed_unix_s,
         withdrawn=dict(report.withdrawn),
+        gpu_load=load and GpuLoadDocument(load.percent and load.percent / 100, load.memory_bytes, load.watts),
         orphans=dict(report.orphans),
         reservations=facts.reservations,
         partitions=sorted(partitions) or msgspec.UNSET,

@@ -12,6 +12,8 @@ from node.api.framework.forward import collect_from_all
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import MISSING, route
 from scheduler.executor.learning import TaskNeed
+from scheduler.model.gpu_usage import GpuUsage, combine_measured
+from scheduler.model.gpus import GPU
 
 OBSERVED_S_MIN = 3600.0
 HEADROOM = 1.2
@@ -24,7 +26,8 @@ class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
 
     `needs_...` is the highest usage of any task over a window of a few minutes, during the last `known_s` seconds.
     `ask_...` is the recommended request, or null with less than an hour of data. `memory_limit_bytes` is the memory
-    limit of each task. `service` is the service that the job is an instance of.
+    limit of each task. `service` is the service that the job is an instance of. `gpu` is the usage of all tasks' GPUs
+    since their starts. Each task requests `gpus` whole GPUs, or `gpu_part_bytes` of one.
     """
 
     job: int
@@ -41,6 +44,9 @@ class AdviceDocument(msgspec.Struct, frozen=True, kw_only=True):
     needs_memory_bytes: int
     ask_cpu_milli: int | None = None
     ask_memory_bytes: int | None = None
+    gpu: GpuUsage | None = None
+    gpus: int = 0
+    gpu_part_bytes: int = 0
 
 
 @route("GET /v1/advice", headers=MISSING)
@@ -69,6 +75,7 @@ def merge_and_advise(rows: Iterable[AdviceDocument]) -> list[AdviceDocument]:
                 known_s=max(previous.known_s, row.known_s),
                 needs_cpu_milli=max(previous.needs_cpu_milli, row.needs_cpu_milli),
                 needs_memory_bytes=max(previous.needs_memory_bytes, row.needs_memory_bytes),
+                gpu=combine_measured((previous.gpu, row.gpu)),
             )
         jobs[row.job] = row
     groups: dict[object, list[AdviceDocument]] = {}
@@ -96,6 +103,9 @@ def _task_row(need: TaskNeed) -> AdviceDocument:
         memory_limit_bytes=spec.limit.memory_bytes or spec.request.memory_bytes,
         needs_cpu_milli=need.most.cpu_milli,
         needs_memory_bytes=need.most.memory_bytes,
+        gpu=need.gpu,
+        gpus=spec.request.get(GPU),
+        gpu_part_bytes=allocation.gpu_part_bytes,
     )
 
 

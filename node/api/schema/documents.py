@@ -12,6 +12,7 @@ from node.api.schema.power_documents import NodePowerDocument
 from node.api.schema.step_documents import TaskStepsDocument
 from node.security.tokens import Role
 from scheduler.home.aliases import JobAlias
+from scheduler.model.gpu_usage import GpuUsage
 from scheduler.model.gpus import NO_NEED, GpuNeed
 from scheduler.model.report import Withdrawal
 from scheduler.model.spec.gang import Gang, GangComponent
@@ -40,6 +41,14 @@ class NodeReservationDocument(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     start_unix_s: float
     end_unix_s: float
+
+
+class GpuLoadDocument(msgspec.Struct, frozen=True):
+    """The mean utilization, from 0 to 1, the used memory and the power of a node's GPUs. Null means unknown."""
+
+    utilization: float | None
+    used_memory_bytes: int | None
+    power_watts: int | None
 
 
 class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -91,6 +100,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     sure: float = 0.0
     learns: list[str] = []
     pressure: dict[str, float] = {}
+    gpu_load: GpuLoadDocument | None = None
     reservations: tuple[NodeReservationDocument, ...] = ()
     stand_in: str = ""
     partitions: list[str] | msgspec.UnsetType = msgspec.UNSET
@@ -161,7 +171,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     For an attempt that was resized, these amounts are its last ones. `billing_weights` has the weights at the end of
     the attempt, unless a release before 0.6 recorded it. `not_started` is true if the attempt certainly failed before
     its command started. Agents before 0.7 omit it. `system_ns` is the part of `cpu_ns` that was spent in the kernel, if
-    the node has measured it.
+    the node has measured it. `gpu` is null for an attempt without GPUs.
     """
 
     exit_code: int | None
@@ -182,6 +192,7 @@ class ResultDocument(msgspec.Struct, frozen=True, kw_only=True):
     asked: TermsDocument | msgspec.UnsetType = msgspec.UNSET
     not_started: bool | msgspec.UnsetType = msgspec.UNSET
     system_ns: int | None = None
+    gpu: GpuUsage | None = None
 
 
 class NodeShareDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -2,6 +2,8 @@
 
 import msgspec
 
+from scheduler.model.gpu_usage import GpuUsage
+
 
 class StepDetailsDocument(msgspec.Struct, frozen=True, kw_only=True):
     """Further usage of a finished step.
@@ -50,3 +52,4 @@ class TaskStepsDocument(msgspec.Struct, frozen=True, kw_only=True):
     steps: list[StepDocument]
     cpu_s: float
     memory_bytes: int
+    gpu: GpuUsage | None = None

@@ -9,22 +9,30 @@ from node.api.framework.forward import get_from
 from node.api.framework.request import RequestContext
 from node.peers.fan_out import fan_out
 from scheduler.home.jobs import Job
+from scheduler.model.gpu_usage import GpuUsage, combine_measured
 from scheduler.queries.views import HeldTask
 
 NODES_MAX = 32
 FINISHED_MAX = 1000
 
+type _Use = tuple[int, int, GpuUsage | None]
+"""A task's millicores, bytes of memory and GPU usage."""
+
 _decode_tasks = msgspec.json.Decoder(list[HeldTask]).decode
 
 
 class MeasuredTasksDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The mean and the highest usage per task, among `tasks` measured ones. Memory is 0 if it was not measured."""
+    """The mean and the highest usage per task, among `tasks` measured ones. Memory is 0 if it was not measured.
+
+    `gpu` is the usage of their GPUs together since their starts, or null if none was measured.
+    """
 
     tasks: int
     cpu_milli: int
     cpu_milli_max: int
     memory_bytes: int
     memory_bytes_max: int
+    gpu: GpuUsage | None = None
 
 
 class JobUsageSummaryDocument(msgspec.Struct, frozen=True, kw_only=True):
@@ -52,15 +60,15 @@ async def summarize(context: RequestContext) -> JobUsageSummaryDocument:
     context.missing += responses.silent
     tasks = [task for body in responses.values.values() for task in _decode_tasks(body)]
     running = [
-        (task.used_cpu_milli, task.used_memory_bytes or 0)
+        (task.used_cpu_milli, task.used_memory_bytes or 0, task.gpu)
         for task in tasks
         if task.used_cpu_milli is not None and not task.ended
     ]
     return JobUsageSummaryDocument(nodes=len(nodes), running=_summarize(running), finished=_summarize(finished))
 
 
-def _finished_usage(job: Job) -> list[tuple[int, int]]:
-    """Return the millicores and bytes of the first finished tasks. Scattered ones would each need a decompression."""
+def _finished_usage(job: Job) -> list[_Use]:
+    """Return the usage of the first finished tasks. Scattered ones would each need a decompression."""
     usage = []
     for index in job.tasks:
         result = None if index in job.live else job.tasks[index].result
@@ -68,7 +76,7 @@ def _finished_usage(job: Job) -> list[tuple[int, int]]:
             # The CPU time includes the container's set-up, which would dominate the rate of a very short task.
             run_s = max(result.run_s, 1.0)
             cpu_milli = round(result.cpu_ns / 1e6 / run_s)
-            usage.append((cpu_milli, result.memory_peak_bytes))
+            usage.append((cpu_milli, result.memory_peak_bytes, result.gpu))
         if len(usage) == FINISHED_MAX:
             break
     return usage
@@ -80,15 +88,16 @@ def _sample(nodes: Sequence[str]) -> list[str]:
     return [nodes[number * len(nodes) // count] for number in range(count)]
 
 
-def _summarize(usage: Sequence[tuple[int, int]]) -> MeasuredTasksDocument | None:
+def _summarize(usage: Sequence[_Use]) -> MeasuredTasksDocument | None:
     if not usage:
         return None
-    cpu = [cpu_milli for cpu_milli, _ in usage]
-    memory = [memory_bytes for _, memory_bytes in usage if memory_bytes] or [0]
+    cpu = [cpu_milli for cpu_milli, _, _ in usage]
+    memory = [memory_bytes for _, memory_bytes, _ in usage if memory_bytes] or [0]
     return MeasuredTasksDocument(
         tasks=len(usage),
         cpu_milli=round(fmean(cpu)),
         cpu_milli_max=max(cpu),
         memory_bytes=round(fmean(memory)),
         memory_bytes_max=max(memory),
+        gpu=combine_measured(gpu for _, _, gpu in usage),
     )

@@ -5,6 +5,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from node.api.framework.forward import FORWARD_TIMEOUT_S, at_home
 from node.api.framework.parameters import TASKS
@@ -94,7 +95,7 @@ def _documents(job: JobAttempts, reports: Mapping[AllocationId, TaskSteps]) -> I
         report = reports.get(id_, NO_STEPS)
         if report != NO_STEPS:
             steps = [_step(step, job.gang_nodes.get(id_, [node])) for step in report.steps]
-            yield TaskStepsDocument(task=id_.index, steps=steps, cpu_s=report.cpu_s, memory_bytes=report.memory_bytes)
+            yield to_document(TaskStepsDocument, report, task=id_.index, steps=steps)
 
 
 def _step(step: JobStep, nodes: list[str]) -> StepDocument:
@@ -108,4 +109,6 @@ def _step(step: JobStep, nodes: list[str]) -> StepDocument:
 @call(METHOD)
 async def send_steps(services: Services, ids: tuple[AllocationId, ...], *, reader: LogReader) -> list[TaskSteps]:
     """Return the steps of the requested containers on this node."""
-    return await trio.to_thread.run_sync(reader.steps, ids)
+    reports = await trio.to_thread.run_sync(reader.steps, ids)
+    usage_of = services.jobs.machine.gpu_usage
+    return [replace(report, gpu=usage_of(id_)) for id_, report in zip(ids, reports, strict=True)]

@@ -14,6 +14,7 @@ from pathlib import Path
 import msgspec
 
 from node.containers.runtime import compiler
+from scheduler.model.gpu_usage import GpuUsage
 
 SRUN = compiler.Program("srun", shared=("kept_output.c", "sockets.c", "ulimits.c"))
 PMIX_FLAGS = (f"-isystem/usr/lib/{platform.machine()}-linux-gnu/pmix2/include", "-Wl,--no-as-needed", "-lpmix")
@@ -75,6 +76,7 @@ class TaskSteps(msgspec.Struct, frozen=True, array_like=True):
     steps: tuple[JobStep, ...] = ()
     cpu_s: float = 0.0
     memory_bytes: int = 0
+    gpu: GpuUsage | None = None
 
 
 def build(cache: Path) -> Path | None:

@@ -616,14 +616,14 @@ async def test_unresponsive_receiver_does_not_delay_other_deliveries():
 
 def test_chat_text_escapes_markup_characters():
     job = {"id": 1, "asked": {}, "name": "<!here> & co", "submitted_unix_s": 0, "listed": []}
-    chat_message = json.loads(document(Occasion.BEGIN, job, "lab"))
+    chat_message = json.loads(document(Occasion.BEGIN, job, "lab", ()))
     assert "Name=&lt;!here&gt; &amp; co Began" in chat_message["text"]
     assert chat_message["job"]["name"] == "<!here> & co"
 
 
 def test_control_characters_in_a_chat_message_are_escaped():
     job = {"id": 1, "asked": {"title": "fit\nforged\u202e"}, "submitted_unix_s": 0, "listed": []}
-    assert "Name=fit\\nforged\\u202e Began" in json.loads(document(Occasion.BEGIN, job, "lab"))["text"]
+    assert "Name=fit\\nforged\\u202e Began" in json.loads(document(Occasion.BEGIN, job, "lab", ()))["text"]
 
 
 @pytest.mark.parametrize("kind", [NoticeKind.JOB_REQUEUED, NoticeKind.TASK_MOVED, NoticeKind.TASK_LOST])

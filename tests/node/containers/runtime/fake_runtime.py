@@ -14,6 +14,7 @@ command is one of these keywords:
 
 import math
 import sys
+import zlib
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -156,6 +157,11 @@ class FakeWriteLeases:
     def remove(self, home: str) -> None:
         self.write(HeldLease(home, -math.inf))
         del self._leases[home]
+
+
+def pid_of(name: str) -> int:
+    """Return the pid of a container's only process. It is higher than any real one."""
+    return (1 << 22) + zlib.crc32(name.encode())
 
 
 class FakeRuntime:
@@ -406,7 +412,8 @@ class FakeRuntime:
         return await self.disk_usage()
 
     def processes_by_name(self, names: Iterable[str]) -> dict[str, Iterable[int]]:
-        return {}
+        running = {container.spec.name for container in self.host.running()}
+        return {name: [pid_of(name)] if name in running else [] for name in names}
 
     def steps_path(self, name: str) -> Path | None:
         return None
