@@ -6,12 +6,13 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import AllocationRecord
 from scheduler.executor.allocation_rows import AllocationRows
 from scheduler.model.condition import NO_CONDITION, Condition, FreezeTotals, FrozenFor, GpuIdleness
+from scheduler.model.gpu_table import NO_GPUS, GpuChoice
 from scheduler.model.gpu_usage import GpuTally, GpuUsage, combine
 from scheduler.model.messages import Admit
 from scheduler.model.task import NO_ENDPOINT, Allocation, AllocationId, Endpoint, Result
 
 
-def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
+def allocation_for(id_: AllocationId, home: str, request: Admit, gpus: GpuChoice = NO_GPUS) -> Allocation:
     """Return the allocation of one task of an admission request."""
     restarts = dict(request.restarts).get(id_.index)
     checkpoint = dict(request.checkpoints).get(id_.index, "")
@@ -30,6 +31,9 @@ def allocation_for(id_: AllocationId, home: str, request: Admit) -> Allocation:
         gang_tasks=request.gang_tasks,
         gang_gpus=request.gang_gpus,
         grant=request.grant,
+        gpus=gpus.gpus,
+        gpu_part_bytes=gpus.part_bytes,
+        gpu_group=gpus.group,
     )
 
 

@@ -9,7 +9,9 @@ from math import ceil, inf
 from typing import NamedTuple
 
 from scheduler.executor.headroom import HeadroomEstimator
-from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources
+from scheduler.model.gpu_table import NO_GPUS, GpuChoice, GpuTable
+from scheduler.model.gpus import Gpu
+from scheduler.model.resources import WHOLE, WHOLE_NODE, Resources, without_zeros
 from scheduler.overcommit.node import Claim, NodeOvercommit
 
 
@@ -32,6 +34,7 @@ class NodeCapacity:
         self.overcommit = overcommit
         self.allocatable = Resources()
         self.load = HeadroomEstimator()
+        self.gpus = GpuTable()
         self.changed = False
         self.containers = 0
         self._committed = Resources()
@@ -97,9 +100,14 @@ class NodeCapacity:
             committed += WHOLE
         return self.permitted - committed
 
-    def reserve(self, key: Hashable, claim: Claim, end_s: float, peak_bytes: int = 0) -> None:
+    def reserve(
+        self, key: Hashable, claim: Claim, end_s: float, peak_bytes: int = 0, gpus: GpuChoice = NO_GPUS
+    ) -> None:
         """Reserve capacity for a live allocation. `end_s` is its expected end time, or infinity if unknown."""
         request = claim.request
+        if request.extra:
+            self.gpus.add(key, request, gpus)
+            request = self.gpus.bound(key, request)
         self.overcommit.reserve(str(key), claim)
         self._committed = self._committed + request
         self.load.add(key, request, peak_bytes)
@@ -113,7 +121,8 @@ class NodeCapacity:
     def release(self, key: Hashable) -> None:
         request = self._reserved.pop(key).amount
         self.overcommit.release(str(key))
-        self._committed = self._committed - request
+        self.gpus.remove(key)
+        self._committed = without_zeros(self._committed - request)
         self.load.remove(key)
         self._evicted_before.discard(key)
         self.containers -= 1
@@ -123,11 +132,17 @@ class NodeCapacity:
     def resize(self, key: Hashable, request: Resources, claim: Claim | None = None) -> None:
         """Change the amount reserved for a live allocation. If `claim` is given, its limits change too."""
         end_s, old = self._reserved[key]
+        request = self.gpus.bound(key, request)
         self.overcommit.change(str(key), request, claim)
         self.load.resize(key, request)
         self._committed = self._committed - old + request
         self._reserved[key] = Release(end_s, request)
         self.changed = True
+
+    def set_gpus(self, gpus: tuple[Gpu, ...], *, describes: bool) -> None:
+        if self.gpus.set_gpus(gpus, describes=describes):
+            for key in self.gpus.holders():
+                self.resize(key, self.reserved(key))
 
     def reserved(self, key: Hashable) -> Resources:
         return self._reserved[key].amount

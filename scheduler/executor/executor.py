@@ -51,6 +51,7 @@ from scheduler.executor.updates import ContainerUpdates
 from scheduler.executor.witness import Witness
 from scheduler.executor.write_leases import WriteLeaseHolder
 from scheduler.model.actions import RemoveContainer, RunCommand, StartContainer, StopContainer
+from scheduler.model.allocated import has_all_gpus
 from scheduler.model.condition import HealthState
 from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
 from scheduler.model.events import (
@@ -65,6 +66,7 @@ from scheduler.model.events import (
     ResourcesMeasured,
     StopOrphans,
 )
+from scheduler.model.gpu_table import GpuChoice
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -84,6 +86,7 @@ from scheduler.model.resources import WHOLE_NODE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
 from scheduler.placement.requirements import FAILOVER_LABEL
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.shared import Component, Shared
 
 STOP_S = 1.0
@@ -261,6 +264,9 @@ class Executor(Component):
     def on_admit(self, fx: Effects, home: str, request: Admit) -> None:
         """Admit or refuse each task in the request, and send the response together with a current report."""
         self.freezer.return_cpu(fx)  # an earlier item in this message may have released a hold
+        # The home may not have received a change of the partition yet.
+        if (spec := with_gpu_request(self._settings, request.owner, request.spec)) is not request.spec:
+            request = replace(request, spec=spec)
         admitted: list[tuple[int, int]] = []
         refused: dict[Refusal, list[tuple[int, int]]] = {}
         for index, attempt in request.tasks:
@@ -576,18 +582,24 @@ class Executor(Component):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
             if request.spec.is_sole_writer:
                 refusal = refusal or Refusal("the task's previous attempt is still stopping")
-        if refusal is None:
-            self.holds.on_started(id_.job, id_.attempt)
-            self.preemption.on_admitted(request.spec)
-            if request.reserve_s:
-                end_s = fx.now + expected_run_s(request.spec, self._config)
-                claim = claim_of(request.owner, request.spec)
-                self.gang_reservations.reserve(fx, home, id_, claim, end_s, self.gang_reservations.duration_s(request))
-                return None
+        gpus = (
+            None if refusal else self.capacity.gpus.choose(request.spec.request, takes_all=has_all_gpus(request.spec))
+        )
+        if gpus is None:  # A gang member that had a reservation has skipped all other checks.
+            self.admission.raise_fence(id_)
+            return refusal or Refusal("a GPU has been withdrawn")
+        self.holds.on_started(id_.job, id_.attempt)
+        self.preemption.on_admitted(request.spec)
+        if request.reserve_s:
+            end_s = fx.now + expected_run_s(request.spec, self._config)
+            claim = claim_of(request.owner, request.spec)
+            self.gang_reservations.reserve(
+                fx, home, id_, claim, gpus, end_s, self.gang_reservations.duration_s(request)
+            )
+            return None
         self.admission.raise_fence(id_)
-        if refusal is None:
-            self._admit(fx, LocalAllocation(allocation_for(id_, home, request), self._rows))
-        return refusal
+        self._admit(fx, LocalAllocation(allocation_for(id_, home, request, gpus), self._rows))
+        return None
 
     def _belongs_to(self, home: str, local: LocalAllocation) -> bool:
         """Return whether an allocation belongs to `home` and to a job that is in that node's ledger."""
@@ -625,9 +637,9 @@ class Executor(Component):
         id_ = local.allocation.id
         spec = local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
-        self.capacity.reserve(
-            id_, claim, fx.now + expected_run_s(spec, self._config), local.allocation.memory_peak_bytes
-        )
+        gpus = GpuChoice(local.allocation.gpus, local.allocation.gpu_part_bytes, local.allocation.gpu_group)
+        end_s = fx.now + expected_run_s(spec, self._config)
+        self.capacity.reserve(id_, claim, end_s, local.allocation.memory_peak_bytes, gpus)
         self.reporter.running_tags.add(id_, id_.job, spec)
         self.site_watch.track(fx.now, local.allocation)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))

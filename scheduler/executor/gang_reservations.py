@@ -10,6 +10,7 @@ from typing import NamedTuple
 from scheduler.core.effects import Effects
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
+from scheduler.model.gpu_table import GpuChoice
 from scheduler.model.messages import Admit
 from scheduler.model.task import AllocationId
 from scheduler.overcommit.node import Claim
@@ -28,7 +29,9 @@ class GangReservations(NodePart):
         self._reservations: dict[tuple[int, int], _Reservation] = {}
         self._timers.handle(gang_reservation=self.on_expired)
 
-    def reserve(self, fx: Effects, home: str, id_: AllocationId, claim: Claim, end_s: float, reserve_s: float) -> None:
+    def reserve(
+        self, fx: Effects, home: str, id_: AllocationId, claim: Claim, gpus: GpuChoice, end_s: float, reserve_s: float
+    ) -> None:
         """Reserve capacity for one task of a gang for `reserve_s` seconds, or extend its reservation.
 
         `end_s` is the task's expected end time. The caller must first release the reservation of any older attempt.
@@ -36,7 +39,7 @@ class GangReservations(NodePart):
         key = (id_.job, id_.index)
         if key not in self._reservations:
             self._reservations[key] = _Reservation(home, id_)
-            self._capacity.reserve(("gang_reservation", id_), claim, end_s)
+            self._capacity.reserve(("gang_reservation", id_), claim, end_s, gpus=gpus)
         self._timers.set(("gang_reservation", id_), fx.now + reserve_s)
 
     def duration_s(self, request: Admit) -> float:

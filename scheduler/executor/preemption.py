@@ -271,7 +271,9 @@ class NodePreemption(NodePart):
         for task in sorted(victims):
             gang = self._gang_of(task.id)
             if gang is not None and task.from_s <= now:
-                amounts[gang] = amounts.get(gang, NOTHING) + self._allocations[task.id].allocation.spec.request
+                amounts[gang] = amounts.get(gang, NOTHING) + self._capacity.gpus.bound(
+                    task.id, self._allocations[task.id].allocation.spec.request
+                )
         return tuple(amounts.items())[:GANGS_REPORTED_MAX]
 
     def _fits(self, item: Preempt, chosen: Sequence[AllocationId]) -> bool:

@@ -18,6 +18,7 @@ from scheduler.core.report_interval import busy_interval_s, idle_interval_s
 from scheduler.executor.report_size import LabelSplit, encode_bounded, split_labels
 from scheduler.model.actions import Publish
 from scheduler.model.gossip import LABELS_KEY, LOAD_KEY, REPORT_KEY, OverflowLabels, encode_gossip, load_of
+from scheduler.model.gpus import is_internal
 from scheduler.model.report import NO_SITES, Report
 from scheduler.model.resources import Resources
 from scheduler.settings.shared import Component, Shared
@@ -28,6 +29,8 @@ CHANGE_PERMILLE = 50
 TIMER = ("report", None)
 LOADS_MAX = 64
 """Maximum number of load-only updates between two full reports."""
+LOAD_EXTRAS_MAX = 12
+"""With more committed resources, such as many shared GPUs, only a full report can be shrunk to fit into a packet."""
 BURST_REPORTS = 8
 SUSTAINED_INTERVAL_S = 1.0
 """In a cluster of any size, this interval applies after a burst, so that gossip does not grow with the rate of jobs."""
@@ -79,6 +82,8 @@ class ReportGossip(Component):
             self._timers.set(TIMER, quiet_until_s)
 
     def _differs(self, report: Report, published: Report) -> bool:
+        if report.committed.extra != published.committed.extra and _shared_gpus(report) != _shared_gpus(published):
+            return True
         amounts = (
             (report.committed, published.committed),
             (report.permitted, published.permitted),
@@ -99,6 +104,7 @@ class ReportGossip(Component):
             is_rate_limited
             and self._last_full is not None
             and self._loads < LOADS_MAX
+            and len(report.committed.extra) <= LOAD_EXTRAS_MAX
             and _non_load_fields(report) == _non_load_fields(self._last_full)
         ):
             self._loads += 1
@@ -126,6 +132,10 @@ class ReportGossip(Component):
         if self._label_split.overflow != previous.overflow:
             overflow = OverflowLabels(report.boot_epoch, self._label_split.overflow)
             fx.act(Publish(LABELS_KEY, encode_gossip(overflow)))
+
+
+def _shared_gpus(report: Report) -> list[tuple[str, int]]:
+    return [(name, amount) for name, amount in report.committed.extra if is_internal(name)]
 
 
 def _usable_headroom(report: Report) -> Resources:

@@ -12,6 +12,8 @@ import msgspec
 
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.gossip import REPORT_BYTES_MAX, Labels, encode_gossip
+from scheduler.model.gpu_packing import as_whole_gpus
+from scheduler.model.gpus import without_internal
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.affinity import digest_tags
@@ -19,6 +21,8 @@ from scheduler.placement.requirements import is_capability_label, is_volume_stat
 
 SPARE_BYTES = 200
 """Bytes reserved for fields that grow later: larger numbers, the clock and the node's current fault."""
+GPU_BYTES = 400
+"""Bytes that a node leaves for the sizes of its GPUs and for eight shared ones, if its labels allow that."""
 OVERFLOW_BYTES_MAX = 510
 """This must grow with the built-in labels, so that the operators' labels still fit after an upgrade."""
 
@@ -63,12 +67,15 @@ def _split(report: Report) -> LabelSplit:
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
     bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None)
     bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None, withdrawn=(), withdrawals=())
+    bare = msgspec.structs.replace(bare, allocatable=without_internal(report.allocatable))
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
+    # Labels that fit before an upgrade must still fit, so the space for GPUs is not required.
+    wanted = GPU_BYTES if bare.allocatable != report.allocatable else 0
     overflow: set[tuple[str, str]] = set()
     remaining_bytes = OVERFLOW_BYTES_MAX
     for label in sorted(report.labels, key=lambda label: not is_capability_label(label[0])):
         size = len(msgspec.msgpack.encode(label))
-        if excess > 0 and size <= remaining_bytes:
+        if excess + wanted > 0 and size <= remaining_bytes:
             overflow.add(label)
             excess -= size
             remaining_bytes -= size
@@ -89,14 +96,19 @@ def encode_bounded(report: Report) -> bytes:
         no_tags = {"runs": "", "runs_digest": digest_tags(report.all_runs or report.runs)}
     report = msgspec.structs.replace(report, all_runs="")
     value = encode_gossip(report)
+    if len(value) <= REPORT_BYTES_MAX:
+        return value
+    whole = as_whole_gpus(report.committed)
     # Expected releases only help planning, and the leader gets them directly. The free capacity must always be sent.
     reductions: tuple[dict[str, object], ...] = (
         {"ends": (), "tiers": ()},
         {"withdrawals": ()},
         no_tags,
         {"trouble": "", "failing": None},
+        {"committed": whole},
         {"spare": None, "sites": None, "gpu_load": None},
         {"runs_digest": None, "withdrawn": ()},
+        {"committed": without_internal(whole), "allocatable": without_internal(report.allocatable)},
     )
     for cleared_fields in reductions:
         if len(value) > REPORT_BYTES_MAX:

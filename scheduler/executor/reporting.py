@@ -28,7 +28,7 @@ from scheduler.model.events import ResourcesMeasured
 from scheduler.model.gpu_usage import GpuLoad
 from scheduler.model.messages import ReportUpdate, TasksFailHere
 from scheduler.model.report import FAULT_CHARS_MAX, NO_REASON, ExpectedRelease, PreemptibleCapacity, Report, SiteLoad
-from scheduler.model.resources import WHOLE, Resources
+from scheduler.model.resources import WHOLE, Resources, without_zeros
 from scheduler.placement.affinity import RunningTags
 from scheduler.settings.shared import Component, Shared
 
@@ -137,7 +137,7 @@ class NodeReporter(Component):
         headroom = self._capacity.headroom
         allocatable = measured.allocatable
         if self.measured is not None:
-            allocatable += WHOLE
+            allocatable += WHOLE + self._capacity.gpus.described(withdrawn=False)
         # Clients show the error of a draining node as the reason for the drain.
         recent_error = "" if self.draining else self._recent_shortage
         report = Report(
@@ -147,7 +147,7 @@ class NodeReporter(Component):
             sequence=self._sequence,
             capacity=Resources(measured.capacity.cpu_milli, measured.capacity.memory_bytes),
             allocatable=allocatable,
-            committed=_without_zeros(self._capacity.committed),
+            committed=without_zeros(self._capacity.committed),
             used=measured.used,
             cpu_ratio_permille=cpu_permille,
             memory_ratio_permille=memory_permille,
@@ -167,7 +167,7 @@ class NodeReporter(Component):
             gpu_reserve=self._config.gpu_reserve,
             sites=self._hooks.site_load(),
             gpu_load=self.gpu_load,
-            withdrawn=measured.withdrawn,
+            withdrawn=(Resources(extra=measured.withdrawn) + self._capacity.gpus.described(withdrawn=True)).extra,
             withdrawals=measured.withdrawals,
         )
         report = self.running_tags.add_to(report)
@@ -225,6 +225,8 @@ class NodeReporter(Component):
         if self.clock_check.measure(now, measured.unix_s):
             # Other nodes judge this node's clock by its last report.
             self._gossip.force_full_report()
+        # Release 0.10 would show the internal dimensions to users, and count them in its scores.
+        self._capacity.set_gpus(measured.gpus, describes=self._cluster_version.allows(11))
         built = self._build()
         if old is None or old.labels != measured.labels:
             try:
@@ -232,10 +234,10 @@ class NodeReporter(Component):
             except InvalidSpec:
                 self.measured = old
                 raise
+        is_unchanged = old is not None and (self._capacity.allocatable, old.labels) == (built.allocatable, built.labels)
         self._capacity.allocatable = built.allocatable
         self._capacity.load.measure(now, _used_of_allocatable(measured))
         self._changed = True
-        is_unchanged = old is not None and (old.allocatable, old.labels) == (measured.allocatable, measured.labels)
         if not is_unchanged or had_fault != bool(built.trouble):
             self.push()
 
@@ -332,12 +334,6 @@ def _used_of_allocatable(measured: ResourcesMeasured) -> Resources:
     reserve_milli = measured.capacity.cpu_milli - measured.allocatable.cpu_milli
     cpu_milli = max(0, measured.used.cpu_milli - reserve_milli)
     return Resources(cpu_milli, max(0, measured.allocatable.memory_bytes - measured.free_memory_bytes))
-
-
-def _without_zeros(amount: Resources) -> Resources:
-    """Return `amount` without the custom resources whose quantity is zero."""
-    extra = tuple((name, quantity) for name, quantity in amount.extra if quantity)
-    return Resources(amount.cpu_milli, amount.memory_bytes, extra)
 
 
 def _after_cpu_owed(releases: list[Release], owed: list[CpuOwed], held_cpu_milli: int) -> list[Release]:

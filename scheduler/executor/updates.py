@@ -13,6 +13,7 @@ from scheduler.model.actions import UpdateContainer
 from scheduler.model.allocated import grant_on
 from scheduler.model.config import expected_run_s
 from scheduler.model.events import ContainerUpdated
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import TasksUpdated, UpdateTasks
 from scheduler.model.resources import Resources
@@ -138,7 +139,7 @@ class ContainerUpdates(NodePart):
         if constraint is not None:
             return describe_missing(constraint), 0, 0
         request = local.allocation.spec.request
-        deficit = shortage(_larger(request, spec.request) - request, self._capacity.free)
+        deficit = shortage(without_internal(_larger(request, spec.request) - request), self._capacity.free)
         if deficit is None:
             return None
         return (deficit.dimension, deficit.need, deficit.free)

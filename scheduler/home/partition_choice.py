@@ -14,6 +14,7 @@ from scheduler.home.budget_limits import is_too_short
 from scheduler.home.jobs import Job
 from scheduler.model.job import JobSpec
 from scheduler.model.settings import Partition
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.inherited import with_current_partition
 from scheduler.settings.job_policy import PRIORITY_MAX, JobPolicy
 
@@ -58,7 +59,7 @@ def follow_partitions(fx: Effects, policy: JobPolicy, job: Job) -> None:
     """Apply the current settings of a job's partition, and leave it if it blocks the job and another one does not."""
     if not job.spec.queueing.partition or job.finished:
         return
-    spec = with_current_partition(policy.settings, job.spec)
+    spec = with_gpu_request(policy.settings, job.record.owner, with_current_partition(policy.settings, job.spec))
     if spec is not job.spec:
         move(fx, policy, job, replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority))))
     if not has_choice(policy, job) or policy.may_start_in_partition(job.record.owner, job.spec):

@@ -11,11 +11,13 @@ from scheduler.home.updates import is_longer
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import UpdateJob
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import EXCLUSIVE_CORES
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.needed_nodes import with_needed_nodes
 from scheduler.placement.requirements import requirements
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.imposed_constraints import without_reserved_nodes
 from scheduler.settings.inherited import with_terms
 from scheduler.settings.job_policy import JobPolicy
@@ -33,7 +35,7 @@ def permitted_update(
     """Return the job's new spec. Raises a SchedulerError if the settings or a quota forbid it."""
     owner = job.record.owner
     old = job.spec
-    new = event.spec
+    new = with_gpu_request(policy.settings, owner, event.spec)
     _check_waits(job, event)
     if old.row_sizes is not None and (event.sets_time_limit or _ADMITTED_PER_SIZE(new) != _ADMITTED_PER_SIZE(old)):
         raise OperationNotAllowed(
@@ -79,8 +81,9 @@ def _check_waits(job: Job, event: UpdateJob) -> None:
     """Raise OperationNotAllowed for a change that the job's running tasks could not follow."""
     old = job.spec
     new = event.spec
-    changed_extra = {name for name, _ in set(new.request.extra) ^ set(old.request.extra)} - {EXCLUSIVE_CORES}
-    if job.slots and (changed_extra or new.queueing.reservation != old.queueing.reservation):
+    changed = set(without_internal(new.request).extra) ^ set(without_internal(old.request).extra)
+    changed_extra = {name for name, _ in changed} - {EXCLUSIVE_CORES}
+    if job.slots and (changed_extra or new.gpu != old.gpu or new.queueing.reservation != old.queueing.reservation):
         raise OperationNotAllowed(
             f"Cannot change the GPUs, custom resources or reservation of job {job.id}: it is running."
         )

@@ -6,12 +6,13 @@ request fits interprets them (see `gpu_packing.py`). Users never see or type the
 
 import enum
 from collections.abc import Mapping
+from contextlib import suppress
 from functools import lru_cache
 from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model.resources import Resources
+from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 
 GPU = "gpu"
 MIB = 1 << 20
@@ -35,8 +36,6 @@ class Gpu(msgspec.Struct, frozen=True, gc=False):
     """Whether this is a MIG slice, which is never shared, and is given only to requests for its type."""
     is_shareable: bool = True
     """Whether the node can keep a part within its size."""
-    links: frozenset[str] = frozenset()
-    """The IDs of the GPUs to which this one has a fast link."""
     distances: Mapping[str, int] = frozendict()
     """The distance to other GPUs by ID. It is 0 for NVLink, and larger for a more remote common PCI ancestor."""
     has_memory_limit: bool = False
@@ -96,10 +95,11 @@ class Dimension(NamedTuple):
 @lru_cache(maxsize=4096)
 def parse_dimension(name: str) -> Dimension | None:
     """Return the meaning of a resource's name, or None for an ordinary resource."""
-    if not name.startswith(_PREFIX):
-        return None
-    role, size, *others = name.removeprefix(_PREFIX).split(":", 4)
-    return Dimension(Role(role), int(size), *others)
+    with suppress(ValueError):  # A job that is not validated yet can have any name.
+        prefix, role, size, *others = name.split(":", 5)
+        if prefix == GPU:
+            return Dimension(Role(role), int(size), *others)
+    return None
 
 
 def is_internal(name: str) -> bool:
@@ -111,6 +111,11 @@ def without_internal(amount: Resources) -> Resources:
     if not amount.extra:
         return amount
     return Resources(amount.cpu_milli, amount.memory_bytes, tuple(e for e in amount.extra if not is_internal(e[0])))
+
+
+def visible_extra(amount: Resources) -> dict[str, int]:
+    """Return the custom resources of an amount that users see."""
+    return {name: count for name, count in without_internal(amount).extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)}
 
 
 def with_gpu_need(request: Resources, need: GpuNeed, group: str = ANY_USER) -> Resources:

@@ -6,13 +6,18 @@ import msgspec
 
 _MIB = 1 << 20
 _GIB = 1 << 30
+GPU_MEMORY = "gpu-memory"
+GPU_SHARE = "gpu-share"
+"""The dimensions of a shortage on one GPU, in bytes and in thousandths. No vector has them."""
 _WEIGHT_UNITS = {"cpu": 1000, "memory": _GIB}
 
 
 def format_amount(dimension: str, value: int) -> str:
     if dimension == "cpu":
         return "1 core" if value == 1000 else f"{value / 1000:g} cores"
-    if dimension != "memory":
+    if dimension == GPU_SHARE:
+        return f"{value / 10:g}%"
+    if dimension not in ("memory", GPU_MEMORY):
         return str(value)
     if value >= 10_000 * _GIB:  # Four significant digits would switch to scientific notation.
         return f"{value / _GIB:.0f}G"
@@ -79,6 +84,14 @@ class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):
             self.memory_bytes + sign * other.memory_bytes,
             extra,
         )
+
+
+def without_zeros(amount: Resources) -> Resources:
+    """Return `amount` without the custom resources whose quantity is zero."""
+    if not amount.extra:
+        return amount
+    extra = tuple((name, quantity) for name, quantity in amount.extra if quantity)
+    return Resources(amount.cpu_milli, amount.memory_bytes, extra)
 
 
 WHOLE_NODE = "whole-node"

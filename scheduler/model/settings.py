@@ -87,6 +87,8 @@ class Partition(Setting, frozen=True, tag="partition"):
     """How long a task's GPU is idle before its owner is notified. 0 means never."""
     gpu_idle_cancel_s: float = 0.0
     """How long the GPU may stay idle after that notice before a batch task is cancelled. 0 means forever."""
+    share_gpus: bool = False
+    """Whether parts share a GPU with the parts of other users, if their partitions also allow it."""
 
 
 class Limited(Setting, frozen=True, kw_only=True):
@@ -359,6 +361,7 @@ class SettingEntry(msgspec.Struct, frozen=True, gc=False, array_like=True):
 FIELD_VERSIONS: dict[tuple[type[Setting], str], int] = {
     (Partition, "gpu_idle_notice_s"): 11,
     (Partition, "gpu_idle_cancel_s"): 11,
+    (Partition, "share_gpus"): 11,
     (Policy, "strict"): 11,
     (Partition, "shards_per_gpu"): 11,
     (Policy, "public_queue"): 11,

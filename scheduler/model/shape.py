@@ -10,6 +10,8 @@ from typing import NamedTuple
 
 import msgspec
 
+from scheduler.model.gpu_packing import gpu_fit_count
+from scheduler.model.gpus import is_internal
 from scheduler.model.layout import NO_SLOTS, Counts, Slots, spread
 from scheduler.model.resources import NOTHING, Resources
 
@@ -122,9 +124,9 @@ def count_fitting(amount: Resources, capacity: Resources, count_max: int) -> int
     if amount.memory_bytes:
         count = min(count, capacity.memory_bytes // amount.memory_bytes)
     for name, need in amount.extra:
-        if need:
+        if need and not is_internal(name):
             count = min(count, capacity.get(name) // need)
-    return max(0, count)
+    return gpu_fit_count(amount.extra, capacity.extra, count) if amount.extra and count > 0 else max(0, count)
 
 
 def largest_of(amounts: Sequence[Resources]) -> Resources:

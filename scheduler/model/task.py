@@ -61,6 +61,8 @@ class Allocation(msgspec.Struct, frozen=True, gc=False):
     """The `Gpu.id` of each GPU that the node has chosen. Empty if it lists none, or if an earlier release chose."""
     gpu_part_bytes: int = 0
     """The memory that the task may use on its one shared GPU, or 0 if it has whole GPUs or none."""
+    gpu_group: str = ""
+    """The sharing group of that part (see `gpus.py`)."""
 
     @property
     def single(self) -> bool:

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from scheduler.model.array_rows import check_rows
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.gpus import GPU, NO_NEED, without_internal
 from scheduler.model.job import MAX_TASKS_PER_JOB, ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
 from scheduler.model.ranges import union_ranges
 from scheduler.model.resources import EXCLUSIVE_CORES, Resources
@@ -64,7 +65,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
         for_each_size(spec, _check_amounts)
     needs_full_check = known is None or replace(known, name=spec.name, argv=spec.argv, env=spec.env) != spec
     if needs_full_check:
-        _check_resources(spec.request, spec.limit)
+        _check_resources(spec)
     _check_env(spec.env)
     if needs_full_check:
         if spec.array is not None:
@@ -78,7 +79,7 @@ def validate(spec: JobSpec, known: JobSpec | None = None) -> int:
 
 
 def _check_amounts(spec: JobSpec) -> None:
-    _check_resources(spec.request, spec.limit)
+    _check_resources(spec)
     _check_numbers(spec)
     _check_parts(spec)
 
@@ -239,6 +240,7 @@ def _check_parts(spec: JobSpec) -> None:
     _check_sizing(spec)
     _check_retry_memory(spec)
     _check_max_failures(spec)
+    _check_gpu_need(spec)
     if spec.placement != defaults.placement:
         placement.check(spec.placement)
     if spec.reuse:
@@ -250,6 +252,28 @@ def _check_parts(spec: JobSpec) -> None:
     )
     if spec.gang is not None:
         _check_gang(spec)
+
+
+def _check_gpu_need(spec: JobSpec) -> None:
+    need = spec.gpu
+    if need == NO_NEED:
+        return
+    _require(0 <= need.memory_bytes <= AMOUNT_MAX, "gpu.memory_bytes", need.memory_bytes, "Use a size such as 10G.")
+    _require(0 <= need.milli <= 1000, "gpu.milli", need.milli, "A part is at most one GPU, which is 1000 thousandths.")
+    expected = "Give the size of a part either as memory or in thousandths."
+    _require(bool(need.memory_bytes) != bool(need.milli), "gpu", "without exactly one size", expected)
+    _require(not need.type or _LABEL.fullmatch(need.type), "gpu.type", need.type, "Use a GPU type, such as a100.")
+    members = spec.gang or gang.Gang()
+    expected = "Request the GPUs for each node, or select them by their type."
+    has_own_gpus = members.gpus or (members.per_task is not None and members.per_task.extra.get(GPU))
+    _require(not has_own_gpus, "gpu", "with GPUs that are counted per task or for the whole gang", expected)
+    _require(not members.components, "gpu", "with a heterogeneous gang", "Select whole GPUs by their type.")
+    if spec.has_gpu_part:
+        expected = "No other job could share the GPU. Request a whole GPU, or share the node."
+        _require(not spec.queueing.exclusive, "gpu", "a part on an exclusive node", expected)
+    else:
+        expected = "Request either whole GPUs or a part of one."
+        _require(not (need.milli or need.type), "gpu", "a part beside whole GPUs", expected)
 
 
 def _check_gang(spec: JobSpec) -> None:
@@ -284,7 +308,8 @@ def _check_gang(spec: JobSpec) -> None:
     _require(spec.kind is JobKind.BATCH, "gang", f"kind {spec.kind.value}", "A gang must be a batch job.")
 
 
-def _check_resources(request: Resources, limit: Resources) -> None:
+def _check_resources(spec: JobSpec) -> None:
+    request = spec.request if spec.gpu == NO_NEED else without_internal(spec.request)  # The home derives these again.
     _require(
         1 <= request.cpu_milli <= AMOUNT_MAX, "cpu", request.cpu_milli, "Request at least 1m (a thousandth of a core)."
     )
@@ -306,7 +331,7 @@ def _check_resources(request: Resources, limit: Resources) -> None:
             "Use the name of a custom resource, such as gpu.",
         )
         _require(0 < count <= AMOUNT_MAX, f"extra {name}", count, "The count must be at least 1.")
-    for dimension, amount in limit.items():
+    for dimension, amount in spec.limit.items():
         low = request.get(dimension)
         _require(
             amount == 0 or low <= amount <= AMOUNT_MAX,

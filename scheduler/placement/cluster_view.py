@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from sortedcontainers import SortedList
 
 from scheduler.model.gossip import OverflowLabels, with_labels
+from scheduler.model.gpu_packing import as_whole_gpus
 from scheduler.model.job import Constraint
 from scheduler.model.power import HostPower
 from scheduler.model.report import Report
@@ -257,6 +258,8 @@ class ClusterView:
             if report.sequence <= old.sequence:
                 return
             may_be_partial = bool(old.ends or old.tiers) and not (report.ends or report.tiers) and report.containers > 0
+            if old.committed.extra and report.committed == as_whole_gpus(old.committed):  # See `encode_bounded`.
+                report = replace(report, committed=old.committed)
             if report.committed == old.committed:
                 if may_be_partial:
                     report = replace(report, ends=old.ends, tiers=old.tiers)
@@ -602,7 +605,7 @@ def _with_size_of(host: Report | None, failover: Report) -> Report:
 
 def _supersedes(report: Report, old: Report) -> bool:
     if (report.boot_epoch, report.sequence) == (old.boot_epoch, old.sequence):
-        return (report.ends, report.tiers) != (old.ends, old.tiers)
+        return (report.ends, report.tiers, report.committed) != (old.ends, old.tiers, old.committed)
     return (report.boot_epoch, report.sequence) > (old.boot_epoch, old.sequence)
 
 

@@ -150,15 +150,16 @@ class Diagnosis:
         node_shortages = list(shortages(self._request, node.free))
         if not node_shortages and self._check_headroom(node):
             self.fitting += 1
-        is_large_enough = True
-        for shortage in node_shortages:
-            largest = node.largest.get(shortage.dimension)
-            never_fits = shortage.need > largest
-            if never_fits:
-                is_large_enough = False
+        lasting = list(shortages(self._request, node.largest)) if node_shortages else []
+        # A busy node can lack GPUs in one way, and be too small in another.
+        by_dimension = {short.dimension: short for short in (*lasting, *node_shortages)}
+        limits = {short.dimension: short.free for short in lasting}
+        for shortage in by_dimension.values():
+            largest = limits.get(shortage.dimension, max(shortage.need, node.largest.get(shortage.dimension)))
+            never_fits = shortage.dimension in limits
             self.largest[shortage.dimension] = max(self.largest.get(shortage.dimension, 0), largest)
             self._short.setdefault(shortage.dimension, []).append((shortage, never_fits))
-        if is_large_enough:
+        if not lasting:
             self.able += 1
             self.large_enough += 1
 

@@ -15,8 +15,10 @@ takes during one search. The caller is responsible for claims.
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from operator import attrgetter
 
+from scheduler.model.gpus import GPU, is_internal
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
+from scheduler.model.shape import count_fitting
 from scheduler.placement.bucket_index import FRACTION_BITS, RING_MASK, SLOT_MASK, SLOTS_MAX, BucketIndex, Scan
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.placement.grid_index import STEPS_MAX, GridIndex, Need
@@ -540,7 +542,7 @@ def _within(free: Resources, old: Resources) -> bool:
 def _extras(request: Resources) -> tuple[str, ...]:
     if not request.extra:
         return ()
-    return tuple([name for name, need in request.extra if need > 0])
+    return tuple({GPU if is_internal(name) else name: None for name, need in request.extra if need > 0})
 
 
 def _is_plain(request: Resources) -> bool:
@@ -551,5 +553,4 @@ def fit_count(request: Resources, free: Resources) -> int:
     """Return how many times a request fits into free capacity."""
     if _is_plain(request):
         return min(free.cpu_milli // request.cpu_milli, free.memory_bytes // request.memory_bytes)
-    free_amounts = dict(free.items())
-    return min(free_amounts.get(dimension, 0) // need for dimension, need in request.items() if need > 0)
+    return count_fitting(request, free, 1 << 62)

@@ -7,6 +7,8 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import msgspec
 
+from scheduler.model.gpu_packing import gpu_shortage, gpus_fit
+from scheduler.model.gpus import GPU, is_internal
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.resources import NOTHING, WHOLE, WHOLE_NODE, Resources
 from scheduler.placement.affinity import is_satisfied
@@ -22,10 +24,14 @@ class Shortage(msgspec.Struct, frozen=True, array_like=True):
 
 def shortages(request: Resources, free: Resources) -> Iterator[Shortage]:
     """Yield every dimension in which `request` exceeds `free`."""
+    lacks_gpus = False
     for dimension, need in request.items():
         available = free.get(dimension)
-        if need > available and need > 0:
+        if need > available and need > 0 and not is_internal(dimension):
+            lacks_gpus |= dimension.partition("/")[0] == GPU
             yield Shortage(dimension, need, available)
+    if request.extra and not lacks_gpus and (missing := gpu_shortage(request.extra, free.extra)):
+        yield Shortage(*missing)
 
 
 def shortage(request: Resources, free: Resources) -> Shortage | None:
@@ -38,10 +44,12 @@ def fits(request: Resources, free: Resources) -> bool:
     # A request of 0 fits even if the free amount is negative.
     if 0 < request.cpu_milli > free.cpu_milli or 0 < request.memory_bytes > free.memory_bytes:
         return False
-    for name, need in request.extra:  # noqa: SIM110 - a generator would dominate the cost
-        if 0 < need > free.get(name):
+    if not request.extra:
+        return True
+    for name, need in request.extra:
+        if 0 < need > free.get(name) and not is_internal(name):
             return False
-    return True
+    return gpus_fit(request.extra, free.extra)
 
 
 def free_beside(held: Resources, free: Resources) -> Resources:

@@ -3,6 +3,7 @@
 The rounding keeps all levels stable when one node has slightly more memory.
 """
 
+from scheduler.model.gpus import without_internal
 from scheduler.model.resources import Resources
 from scheduler.placement.bucket_index import FRACTION_BITS
 
@@ -29,7 +30,7 @@ class Scale:
         if old != new:
             for amounts, sign in ((old, -1), (new, 1)):
                 if amounts is not None:
-                    for dimension, amount in amounts.items():
+                    for dimension, amount in without_internal(amounts).items():
                         self._count(dimension, amount.bit_length() if amount > 0 else 0, sign)
             self._measure()
 

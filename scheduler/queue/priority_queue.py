@@ -18,6 +18,7 @@ from operator import attrgetter
 
 from sortedcontainers import SortedKeyList, SortedList
 
+from scheduler.model.gpus import is_internal
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.fit import fits
@@ -400,4 +401,8 @@ _by_size = attrgetter("cpu_milli", "memory_bytes")
 
 
 def _has_extras(available: Resources, extras: tuple[tuple[str, int], ...]) -> bool:
-    return available.extra == extras or all(amount <= available.get(name) for name, amount in extras)
+    if available.extra == extras:
+        return True
+    # The counts of GPUs are not comparable if parts use some, because parts do not reduce them.
+    has_parts = any(amount < 0 and is_internal(name) for name, amount in (*available.extra, *extras))
+    return not has_parts and all(amount <= available.get(name) for name, amount in extras)

@@ -215,6 +215,7 @@ def depends_on_tasks(constraints: tuple[Constraint, ...]) -> bool:
 
 
 def minimum(first: Resources, second: Resources) -> Resources:
-    """Return the smaller amount in each dimension of `first`."""
-    extra = tuple((name, min(amount, second.get(name))) for name, amount in first.extra)
+    """Return the smaller amount in each dimension."""
+    names = sorted({name for name, _ in (*first.extra, *second.extra)})
+    extra = tuple((name, min(first.get(name), second.get(name))) for name in names)
     return Resources(min(first.cpu_milli, second.cpu_milli), min(first.memory_bytes, second.memory_bytes), extra)

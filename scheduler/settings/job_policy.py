@@ -39,6 +39,7 @@ from scheduler.settings.associations import (
 )
 from scheduler.settings.exclusive_jobs import AS_REQUESTED, ExclusiveDemand
 from scheduler.settings.gang_memory import with_bounded_shares
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.inherited import inherit, inherited_from, positions_of, without_inherited
 from scheduler.settings.job_limits import (
     Violation,
@@ -106,7 +107,7 @@ class JobPolicy:
         if (account, name, qos) != (queueing.account, queueing.partition, queueing.qos) or queueing.inherited:
             queueing = msgspec.structs.replace(queueing, account=account, partition=name, qos=qos, inherited=None)
             spec = msgspec.structs.replace(spec, queueing=queueing)
-        spec = with_bounded_memory(self.settings, owner, spec)
+        spec = with_gpu_request(self.settings, owner, with_bounded_memory(self.settings, owner, spec))
         spec = self._apply_default_time_limit(owner, spec, partition or _NO_PARTITION)
         if partition is not None:
             spec = self._apply_partition(owner, account, spec, name, partition)

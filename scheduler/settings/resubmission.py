@@ -2,6 +2,7 @@
 
 from msgspec.structs import replace
 
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE_NODE
 from scheduler.settings.imposed_constraints import without_reserved_nodes
@@ -19,6 +20,7 @@ def as_submitted(settings: ClusterSettings, spec: JobSpec) -> JobSpec:
         spec,
         priority=spec.priority + spec.queueing.nice,
         request=replace(
-            spec.request, extra=tuple(resource for resource in spec.request.extra if resource[0] != WHOLE_NODE)
+            spec.request,
+            extra=tuple(resource for resource in without_internal(spec.request).extra if resource[0] != WHOLE_NODE),
         ),
     )

@@ -27,9 +27,10 @@ from node.api.schema.render import to_document
 from node.driver.cordons import Cordon
 from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
+from scheduler.model.gpus import visible_extra
 from scheduler.model.power import HostPower
 from scheduler.model.report import Outlook, Report
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition, Reservation
 from scheduler.placement.fit import first_unmet
 from scheduler.placement.requirements import FAILOVER_LABEL, failover_host
@@ -236,7 +237,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         suspect=_describe_failing(*report.failing) if report.failing else "",
         closed_by=closed_by,
         closed_unix_s=closed_unix_s,
-        withdrawn=dict(report.withdrawn),
+        withdrawn=visible_extra(Resources(extra=report.withdrawn)),
         gpu_load=load and GpuLoadDocument(load.percent and load.percent / 100, load.memory_bytes, load.watts),
         orphans=dict(report.orphans),
         reservations=facts.reservations,
@@ -264,7 +265,7 @@ def _outlook(outlook: Outlook | None) -> dict[str, Any]:
 
 
 def _amounts(resources: Resources) -> Amounts:
-    extra = {name: count for name, count in resources.extra if count and name not in (WHOLE_NODE, EXCLUSIVE_CORES)}
+    extra = {name: count for name, count in visible_extra(resources).items() if count}
     return Amounts(cpu_milli=resources.cpu_milli, memory_bytes=resources.memory_bytes, extra=extra)
 
 

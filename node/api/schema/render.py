@@ -31,11 +31,12 @@ from node.base.notation.task_ranges import id_of_element
 from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
+from scheduler.model.gpus import visible_extra
 from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
 from scheduler.model.layout import task_label
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 from scheduler.model.ranges import Ranges, ranges_contain
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.resources import Resources
 from scheduler.model.shape import Layout
 from scheduler.model.spec.gang import SWITCH
 from scheduler.model.spec.rows import RowSize
@@ -342,7 +343,7 @@ def _result(
 
 
 def _request_fields(request: Resources) -> dict[str, Any]:
-    extra = {name: count for name, count in request.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)}
+    extra = visible_extra(request)
     return {"cpu_milli": request.cpu_milli, "memory_bytes": request.memory_bytes, "extra": extra}
 
 

@@ -5,8 +5,8 @@ from typing import Any
 import msgspec
 
 from node.api.schema.syntax import format_array
+from scheduler.model.gpus import visible_extra
 from scheduler.model.job import JobParts, JobSpec, format_constraint
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE
 from scheduler.model.service import Service
 from scheduler.services.global_mode import ignored_replicas
 from scheduler.services.projects import qualified_name
@@ -32,7 +32,7 @@ def _shared_fields(spec: JobSpec) -> dict[str, Any]:
     limit = {"cpu_milli": spec.limit.cpu_milli, "memory_bytes": spec.limit.memory_bytes}
     optional = {
         "limit": {name: amount for name, amount in limit.items() if amount},
-        "extra": {name: count for name, count in request.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES)},
+        "extra": visible_extra(request),
         "argv": spec.argv,
         "arguments": spec.arguments,
         "env": dict(spec.env),
