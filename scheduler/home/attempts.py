@@ -182,7 +182,7 @@ class Attempts(Component):
             gang_cores=gang_cores,
             gang_tasks=tuple(share.tasks for share in layout),
             gang_gpus=gang_gpus,
-            grant=job.task(member).grant if tasks else None,
+            grant=job.task(member).grant if tasks and spec.queueing.exclusive else None,
             lease_epoch=self._write_leases.epoch_for_admission(node) if spec.has_write_lease else 0,
         )
 

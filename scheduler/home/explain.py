@@ -503,7 +503,8 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]
     causes += map(str, diagnosis.disabled())
     if oversized := job.exclusive_demand.oversized_nodes:
-        causes.append(describe_excluded(len(oversized), "using them exclusively would exceed a limit"))
+        cause = "its share of their GPUs" if job.spec.has_gpu_part else "using them exclusively"
+        causes.append(describe_excluded(len(oversized), f"{cause} would exceed a limit"))
     if job.spec.gang is not None and job.spec.gang.including and diagnosis.large_enough and not diagnosis.able:
         causes.append(f"the job needs {_describe_needed_nodes(job)} at once, but a named node cannot run its tasks")
     elif job.spec.gang is not None and diagnosis.fitting < job.spec.gang.nodes:

@@ -204,7 +204,7 @@ class QuotaReporter(Component):
 
     def _total(self, job: Job, spec: JobSpec, indices: Collection[int]) -> Resources | None:
         """Return the amount that these tasks have with `spec`, or None if each has the spec's request."""
-        if not (spec.queueing.exclusive or spec.has_layouts):
+        if not (spec.has_grants or spec.has_layouts):
             return None
         total = NOTHING
         for index in indices:

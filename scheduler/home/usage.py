@@ -23,8 +23,9 @@ from scheduler.home.jobs import Job
 from scheduler.home.usage_days import DAY_S as DAY_S
 from scheduler.home.usage_days import KEYS_PER_STEP, CompressedDay, Day, DaySums, OpenDay, UsageSum, rows_of
 from scheduler.home.usage_days import UsageKey as UsageKey
+from scheduler.model.gpus import counted_parts, visible_extra
 from scheduler.model.job import FormerTerms
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.resources import Resources
 from scheduler.model.settings import Account
 from scheduler.model.spec.queueing import Queueing
 from scheduler.model.task import Result
@@ -265,7 +266,7 @@ def interval_usage(
 ) -> UsageTotals:
     """Return the usage of one interval. `run_s` is negative if it corrects an estimate that was too long."""
     run_ms = round(run_s * 1000)
-    extra = ((name, count) for name, count in amount.extra if name not in (WHOLE_NODE, EXCLUSIVE_CORES))
+    extra = sorted((visible_extra(amount) | counted_parts(amount)).items()) if amount.extra else ()
     has_succeeded = result is not None and result.success and not result.stopped
     return UsageTotals(
         attempts=attempts,
@@ -275,5 +276,5 @@ def interval_usage(
         memory_mib_s=run_ms * (amount.memory_bytes >> 20) // 1000,
         charged_ms=run_ms * rate_milli(weights, amount) // 1000,
         cpu_ms=(result.cpu_ns // 1_000_000) if result is not None else 0,
-        extra_ms=tuple((name, count * run_ms) for name, count in extra),
+        extra_ms=tuple((name, round(count * run_ms)) for name, count in extra),
     )

@@ -1,13 +1,15 @@
 """Compute the resources that a task gets if they differ from its job's request.
 
 Each member of a heterogeneous gang has its component's size, and a member of a flexible gang has the size that its
-attempt's layout records. An exclusive task gets more than it requested. The home stores that *grant* with the attempt,
-and the container's limits, quotas, charges and all reports read it there.
+attempt's layout records. An exclusive task gets more than it requested, and a part of a GPU is a share that depends on
+the node. The home stores that *grant* with the attempt, and the container's limits, quotas, charges and all
+reports read it there.
 """
 
 from msgspec.structs import replace
 
 from scheduler.model.gpus import GPU as GPU
+from scheduler.model.gpus import part_on
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.model.shape import Layout, NodeShare
@@ -56,7 +58,7 @@ def grant_on(spec: JobSpec, request: Resources, node: Resources) -> Resources:
     `spec` is the result of `task_spec`. The tasks of an exclusive gang share what the job gets on their node.
     """
     if not spec.queueing.exclusive:
-        return request
+        return part_on(request, node) if request.extra else request
     cpu_milli = request.cpu_milli if whole_node(spec) == "memory" else max(request.cpu_milli, node.cpu_milli)
     extra = dict(request.extra)
     if has_all_gpus(spec):

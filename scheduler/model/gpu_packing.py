@@ -9,7 +9,7 @@ subtracted from it, such as a claim or a hold, has no GPU yet. It is packed firs
 
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import lru_cache
 from operator import attrgetter
@@ -151,6 +151,8 @@ def _devices_in(free: Extra) -> list[Device] | None:
         pending[GPU] += count
         if kind.type:
             pending[f"{GPU}/{kind.type}"] += count
+    if pending[GPU] < 0:
+        devices += _returned(pending, [kind for kind, _ in kinds])
     for shared, count in dimensions:
         if shared.role is Role.SHARED and count < 0:
             kind = Dimension(Role.DEVICE, shared.size, shared.type)
@@ -159,6 +161,14 @@ def _devices_in(free: Extra) -> list[Device] | None:
                 return []
             device.used_mib, device.group = -count, shared.group
     return devices if take(devices, needs_of(tuple(pending.items()))) is not None else []
+
+
+def _returned(pending: Counter[str], kinds: list[Dimension]) -> Iterator[Device]:
+    """Yield the GPUs of the requests that were added to a free vector, as when a rebalance plans to move a task."""
+    for need, count in needs_of(tuple((name, -count) for name, count in pending.items())):
+        suitable = _fitting(map(Device, kinds), need) if need.role is Role.AT_LEAST else []
+        if suitable:
+            yield from (Device(min(device.kind for device in suitable)) for _ in range(count))
 
 
 def _fits_linearly(request: Extra, free: Extra) -> bool:

@@ -7,6 +7,7 @@ request fits interprets them (see `gpu_packing.py`). Users never see or type the
 import enum
 from collections.abc import Mapping
 from contextlib import suppress
+from fractions import Fraction
 from functools import lru_cache
 from typing import NamedTuple
 
@@ -16,6 +17,7 @@ from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
 
 GPU = "gpu"
 MIB = 1 << 20
+MILLION = 1_000_000
 ANY_USER = ""
 """The sharing group of the parts whose partitions let different users share a GPU."""
 _PREFIX = f"{GPU}:"
@@ -70,6 +72,7 @@ class Role(enum.StrEnum):
     AT_LEAST = "m"  # Requested whole GPUs of a minimum size. They also count as `gpu`.
     PART = "p"  # Requested parts of one size.
     FRACTION = "f"  # Requested parts whose size is in thousandths of any GPU.
+    COUNTED = "c"  # The millionths of a GPU with which parts count in quotas and charges.
 
 
 PARTS = (Role.PART, Role.FRACTION)
@@ -140,3 +143,31 @@ def part_of(request: Resources) -> Dimension | None:
         if dimension is not None and dimension.role in PARTS:
             return dimension
     return None
+
+
+def part_on(request: Resources, node: Resources) -> Resources:
+    """Return a request whose part counts as its share of the smallest GPU of a node that it fits on."""
+    part = part_of(request)
+    if part is None or part.role is not Role.PART:
+        return request
+    kinds = filter(None, (parse_dimension(name) for name, _ in node.extra))
+    suitable = (kind for kind in kinds if kind.role is Role.DEVICE and part.type in ("", kind.type))
+    size = min((kind.size for kind in suitable if kind.size >= part.size), default=part.size)
+    return without_internal(request) + Resources(extra=((counted_name(part.type), part.size * MILLION // size),))
+
+
+def counted_name(type: str) -> str:
+    return Dimension(Role.COUNTED, 0, type).name
+
+
+def counted_parts(amount: Resources) -> dict[str, Fraction]:
+    """Return how much of `gpu` and `gpu/TYPE` the parts in an amount are. One without a node counts as a whole GPU."""
+    counted: dict[str, Fraction] = {}
+    for name, count in amount.extra:
+        part = parse_dimension(name)
+        if part is None or part.role not in (*PARTS, Role.COUNTED):
+            continue
+        millionths = {Role.COUNTED: 1, Role.FRACTION: 1000 * part.size}.get(part.role, MILLION)
+        for resource in (GPU, f"{GPU}/{part.type}") if part.type else (GPU,):
+            counted[resource] = counted.get(resource, 0) + Fraction(count * millionths, MILLION)
+    return counted

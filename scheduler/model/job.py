@@ -374,7 +374,12 @@ class JobSpec(JobParts, frozen=True, gc=False, omit_defaults=True):
     @property
     def size_depends_on_nodes(self) -> bool:
         """Whether the job's total resources are known only once it is placed."""
-        return self.queueing.exclusive or (self.gang is not None and self.gang.nodes_max > 0)
+        return self.has_grants or (self.gang is not None and self.gang.nodes_max > 0)
+
+    @property
+    def has_grants(self) -> bool:
+        """Whether a task counts with an amount that depends on its node (see `allocated.py`)."""
+        return self.queueing.exclusive or (self.gpu.memory_bytes > 0 and self.has_gpu_part)
 
     @property
     def has_layouts(self) -> bool:

@@ -339,7 +339,7 @@ class TaskRecord(msgspec.Struct, frozen=True, gc=False):
     eligible_unix_s: float = 0.0
     """For an array task, the time until which its own hold or dependency or the throttle delayed it. Otherwise 0."""
     grant: Resources | None = None
-    """What the latest attempt of an exclusive task got on its node. Any other task gets its request.
+    """What the latest attempt of an exclusive task or a GPU part got on its node. Any other task gets its request.
 
     It is None for attempts from release 0.9 or older, and if the home had not yet received the node's size.
     """

@@ -11,6 +11,7 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 from scheduler.model.allocated import count_gpus
+from scheduler.model.gpu_packing import needs_of
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.custom_engine import CustomEngine
@@ -238,7 +239,7 @@ class StagedSearch:
         return [part for stage in stages for part in self._split.get(stage, (stage,))]
 
     def _stages(self, request: Resources) -> list[_Stage]:
-        if request.extra and count_gpus(request):
+        if request.extra and needs_of(request.extra):
             return self._gpu_job_stages
         return self._cpu_job_stages
 

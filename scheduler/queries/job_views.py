@@ -364,7 +364,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         previous=record.previous,
         continued=record.continued,
         eligible_unix_s=record.eligible_unix_s,
-        grants=_grants(job, index, record) if record.grant or record.previous else {},
+        grants=_grants(job, index, record) if (record.grant or record.previous) and not job.spec.has_gpu_part else {},
         attempts_with_lost_member=_attempts_with_lost_member(job, index, record) if record.previous else (),
         time_limit_s=msgspec.UNSET if limit_s == job.spec.time_limit_s else limit_s,
         preempted_unix_s=record.preempted_unix_s,

@@ -6,7 +6,7 @@ from scheduler.model.settings import Account, Association, User
 from scheduler.queue.waitlist import Waitlist
 from scheduler.settings.associations import account_path
 from scheduler.settings.quota_texts import natural_amount
-from scheduler.settings.quotas import quota_limits
+from scheduler.settings.quotas import amount_in, quota_limits
 from scheduler.settings.store import ClusterSettings
 
 
@@ -59,7 +59,7 @@ def shares_view(waitlist: Waitlist, settings: ClusterSettings, owner: str | None
     for name, used in sorted(waitlist.quotas.totals.items()):
         if owner is None or _affects(name, owner, accounts):
             for dimension, maximum in quota_limits(settings, name).items():
-                used_amount = natural_amount(dimension, used.get(dimension))
+                used_amount = natural_amount(dimension, amount_in(used, dimension))
                 quotas.append(QuotaView(name, dimension, used_amount, natural_amount(dimension, maximum)))
     return SharesView(sum(usage.values()), shares, quotas)
 

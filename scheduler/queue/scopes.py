@@ -14,6 +14,8 @@ from math import inf
 from operator import or_
 from typing import NamedTuple
 
+from scheduler.model.gpu_packing import gpus_fit, needs_of
+from scheduler.model.gpus import Extra, without_internal
 from scheduler.model.job import Constraint
 from scheduler.model.report import Report
 from scheduler.model.resources import NOTHING, Resources
@@ -61,7 +63,9 @@ class _SizeIndex:
 
     def __init__(self, sizes: Iterable[tuple[NodeSet, Resources]]) -> None:
         by_dimension: dict[str, dict[int, NodeSet]] = {}
+        self._by_gpus: dict[Extra, NodeSet] = {}
         for bit, size in sizes:
+            self._by_gpus[size.extra] = self._by_gpus.get(size.extra, 0) | bit
             for dimension, amount in size.items():
                 by_amount = by_dimension.setdefault(dimension, {})
                 by_amount[amount] = by_amount.get(amount, 0) | bit
@@ -75,10 +79,12 @@ class _SizeIndex:
 
     def fitting(self, eq_class: EquivalenceClass, nodes: NodeSet) -> NodeSet:
         """Return those of `nodes` that are large enough for a job, or none if they are too few for a gang."""
-        for dimension, need in eq_class.amount.items():
+        for dimension, need in without_internal(eq_class.amount).items():
             if need > 0:
                 amounts, at_least = self._steps.get(dimension, ([], [0]))
                 nodes &= at_least[bisect_left(amounts, need)]
+        if needs_of(extra := eq_class.amount.extra):
+            nodes &= sum(bits for gpus, bits in self._by_gpus.items() if bits & nodes and gpus_fit(extra, gpus))
         return nodes if nodes.bit_count() >= eq_class.nodes else 0
 
 

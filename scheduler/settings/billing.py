@@ -2,6 +2,7 @@
 
 from collections.abc import Mapping
 
+from scheduler.model.gpus import counted_parts
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.settings.store import ClusterSettings
@@ -29,4 +30,5 @@ def rate_milli(weights: Mapping[str, float], amount: Resources) -> int:
     """
     if not weights:
         return max(amount.cpu_milli, amount.memory_bytes * 1000 // MEMORY_PER_CORE_BYTES)
-    return round(1000 * amount.weighted_sum(weights))
+    parts = sum(weights.get(name, 0) * share for name, share in counted_parts(amount).items())
+    return round(1000 * (amount.weighted_sum(weights) + parts))

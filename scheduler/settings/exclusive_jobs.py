@@ -1,4 +1,4 @@
-"""Determine how much an exclusive job or a flexible gang counts against limits, which depends on its nodes.
+"""Determine how much an exclusive job, a flexible gang or a part of a GPU counts against limits on its nodes.
 
 A running job counts with its actual nodes. A pending job counts with the largest nodes that it can get. Nodes on which
 the job alone would exceed a limit are excluded, so that large nodes do not block a job that can use smaller ones.
@@ -68,8 +68,8 @@ class ExclusiveJobs:
         if not spec.size_depends_on_nodes or self._settings.empty:
             return AS_REQUESTED
         self._invalidate_caches()
-        if not spec.queueing.exclusive:
-            return self._flexible_demand(owner, spec, sizes={}, oversized=())
+        if not spec.queueing.exclusive and spec.gang is not None and spec.gang.is_flexible:
+            return self._flexible_demand(owner, spec, sizes={}, oversized=()) if spec.gang.nodes_max else AS_REQUESTED
         sizes = self._nodes_by_size(spec)
         if spec.gang is not None and spec.gang.is_flexible:
             return self._exclusive_flexible_demand(owner, spec, sizes)
@@ -221,7 +221,9 @@ class ExclusiveJobs:
             for node in sorted(self._view.nodes(), key=lambda node: not node.is_plannable):
                 is_suitable = fits(spec.request, node.largest) and first_unmet(constraints, node.labels) is None
                 if is_suitable and node.report is not None:
-                    sizes.setdefault(self._view.allocatable(node.name), []).append(node.name)
+                    # A part also waits for withdrawn GPUs.
+                    size = node.largest if spec.has_gpu_part else self._view.allocatable(node.name)
+                    sizes.setdefault(size, []).append(node.name)
             smallest_first = sorted(sizes, key=lambda size: list(size.items()))
             self._sizes[key] = {size: sizes[size] for size in smallest_first}
         return self._sizes[key]

@@ -23,7 +23,9 @@ from scheduler.settings.quota_texts import describe_excess, format_quota_amount
 from scheduler.settings.quotas import (
     JOB_TIME,
     MINUTES,
+    Amount,
     JobShape,
+    amount_in,
     has_budgets,
     job_shape,
     partition_qos,
@@ -109,14 +111,14 @@ def _job_limit_violations(settings: ClusterSettings, shape: JobShape) -> tuple[V
     return tuple(violations)
 
 
-def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, float]:
+def _job_amounts(settings: ClusterSettings, shape: JobShape) -> dict[str, Amount | float]:
     amounts = resource_amounts(settings, shape, shape.gang_size or 1)
     return {**amounts, NODES: shape.nodes, "time": shape.time_limit_s or 0}
 
 
-def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, float]) -> Iterator[Violation]:
+def _shortfalls(name: str, minima: Mapping[str, float], needs: Mapping[str, Amount | float]) -> Iterator[Violation]:
     for dimension, minimum in scaled_amounts(minima).items():
-        if needs.get(dimension, 0) < minimum:
+        if ceil(needs.get(dimension, 0)) < minimum:  # A part satisfies a minimum of one GPU.
             text = f"{name.replace('/', ' ')} requires at least {format_quota_amount(dimension, minimum)} per job"
             yield Violation(name, f"min-{dimension}", text)
 
@@ -206,7 +208,7 @@ def exceeded_quotas(
     yield from job_limit_violations(settings, owner, spec, total)
     for name, amount in quota_demands(settings, owner, spec, total):
         for dimension, maximum in quota_limits(settings, name).items():
-            need = amount.get(dimension)
+            need = amount_in(amount, dimension)
             if need > maximum:
                 yield Violation(name, dimension, describe_excess(name, dimension, need, maximum))
 

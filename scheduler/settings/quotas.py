@@ -19,10 +19,12 @@ The argument `total` is the amount of an exclusive job, which `exclusive_jobs.py
 
 import re
 from collections.abc import Mapping, Sequence
+from fractions import Fraction
 from math import ceil
 from typing import NamedTuple
 
 from scheduler.model.allocated import component_requests
+from scheduler.model.gpus import GPU, MILLION, counted_parts, without_internal
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Draws
 from scheduler.model.resources import NOTHING, Resources
@@ -62,6 +64,10 @@ LAYOUT_NODES = "layout nodes"
 """The entry of a flexible gang's `total` that has its number of nodes. It is not a valid resource name."""
 ONE_NODE = Resources(extra=((LAYOUT_NODES, 1),))
 
+MILLIONTHS = " millionths"
+"""The suffix of the entry in which parts of GPUs count towards a dimension. Release 0.10 reads the whole GPUs."""
+
+type Amount = int | Fraction
 Limits = Mapping[str, int]
 """The maximum of each limited dimension."""
 
@@ -307,26 +313,27 @@ def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
     return {SUBMITTED: job_count, USER_SUBMITTED: job_count}
 
 
-def resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
+def resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, Amount]:
     request, times = (shape.request, tasks) if shape.total is None else (shape.total, min(1, tasks))
     billing = billing_milli(settings, shape.partition, request)
-    return {name: amount * times for name, amount in (*request.items(), (BILLING, billing))}
+    amounts = (*without_internal(request).items(), *counted_parts(request).items(), (BILLING, billing))
+    return {name: amount * times for name, amount in amounts}
 
 
-def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, int]:
+def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, Amount]:
     resources = resource_amounts(settings, shape, tasks)
     run_s = shape.time_limit_s or UNTIMED_S
     run_s *= usage_factor(settings, shape.qos)
     budgets = {}
     for name, amount in resources.items():
-        amount_per_s = amount >> 20 if name == "memory" else amount  # Budgets count memory in MiB.
+        amount_per_s = amount // (1 << 20) if name == "memory" else amount  # Budgets count memory in MiB.
         for suffix in (MINUTES, RUN + MINUTES):
             budgets[name + suffix] = ceil(run_s * amount_per_s)
     jobs = min(1, tasks) if shape.gang_size else tasks
     return {**resources, **budgets, TASKS: tasks, JOBS: jobs, USER_JOBS: jobs, NODES: jobs * shape.nodes}
 
 
-def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, int], tasks: int) -> Draws:
+def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, Amount], tasks: int) -> Draws:
     # A multi-node batch script runs once, so it needs its licences once, as in Slurm.
     holders = min(1, tasks) if shape.is_script else tasks
     licences = {f"licence/{name}": {TASKS: count * holders} for name, count in shape.licences}
@@ -339,12 +346,26 @@ def _draws(quotas: Mapping[str, Limits], shape: JobShape, amounts: Mapping[str, 
     return tuple(draws)
 
 
-def as_resources(amounts: Mapping[str, int]) -> Resources:
+def as_resources(amounts: Mapping[str, Amount]) -> Resources:
     """Convert amounts by dimension to their wire form."""
-    extra = {name: min(amount, AMOUNT_MAX) for name, amount in amounts.items() if amount}
+    extra = {}
+    for name, amount in amounts.items():
+        if isinstance(amount, int):
+            if amount:
+                extra[name] = min(amount, AMOUNT_MAX)
+        elif amount:
+            extra[name + MILLIONTHS] = min(int(amount * MILLION), AMOUNT_MAX)
     cpu_milli = extra.pop("cpu", 0)
     memory_bytes = extra.pop("memory", 0)
     return Resources(cpu_milli, memory_bytes, tuple(sorted(extra.items())))
+
+
+def amount_in(amounts: Resources, dimension: str) -> Amount:
+    """Return one dimension of the result of `as_resources`, or of a sum of such results."""
+    whole = amounts.get(dimension)
+    if dimension.startswith(GPU) and (millionths := amounts.get(dimension + MILLIONTHS)):
+        return whole + Fraction(millionths, MILLION)
+    return whole
 
 
 def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws: Draws) -> tuple[int, str, str]:
@@ -354,10 +375,10 @@ def units_within(settings: ClusterSettings, used: Mapping[str, Resources], draws
     for name, amount in draws:
         taken = used.get(name, NOTHING)
         for dimension, maximum in quota_limits(settings, name).items():
-            need = amount.get(dimension)
+            need = amount_in(amount, dimension)
             if not need:
                 continue
-            units = (maximum - taken.get(dimension)) // need
+            units = (maximum - amount_in(taken, dimension)) // need
             if units <= 0:
                 return 0, name, dimension
             if units < fewest_units:

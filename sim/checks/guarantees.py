@@ -7,6 +7,7 @@ from itertools import combinations
 from math import inf
 from typing import NamedTuple
 
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import OnLost, State
 from scheduler.model.job_id import home_number
 from scheduler.model.resources import Resources
@@ -56,7 +57,7 @@ def result_errors(recorded: State, outcomes: Collection[State]) -> Iterator[str]
 
 def capacity_errors(load: Resources, permitted: Resources) -> Iterator[str]:
     """Judge the total request of a node's containers."""
-    for dimension in ("cpu", "memory", *dict(load.extra)):
+    for dimension in ("cpu", "memory", *dict(without_internal(load).extra)):
         if load.get(dimension) > permitted.get(dimension):
             yield f"has committed {load.get(dimension)} of {dimension}, but permits only {permitted.get(dimension)}"
 

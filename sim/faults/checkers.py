@@ -27,6 +27,7 @@ from scheduler.model.spec.queueing import After, Dependency, Queueing
 from scheduler.model.task import Allocation, AllocationId, Result, TaskRecord
 from scheduler.model.task_range import FIRST_ATTEMPT
 from scheduler.queue.leader import NODE_NUMBER_RADIX
+from sim.checks.gpus import gpu_errors
 from sim.checks.guarantees import (
     Attempt,
     Violation,
@@ -38,6 +39,7 @@ from sim.checks.guarantees import (
     writer_errors,
 )
 from sim.checks.policy import is_dependency_met, is_freezable
+from sim.faults.gpus import SHARING
 from sim.faults.host import Host
 from sim.faults.interfaces import Disk, WorldView
 from sim.faults.layouts import layout_errors, stored_members
@@ -395,6 +397,14 @@ class Checkers:
         self._requests[id_] = allocation.spec.request
         self._load[node] = self._load[node] + allocation.spec.request
         self._check_capacity(node)
+        self._check_gpus(node, allocation)
+
+    def _check_gpus(self, node: str, allocation: Allocation) -> None:
+        if gpus := self._world.plan.gpus.get(node):
+            containers = self._world.hosts[node].containers.values()
+            running = [container.allocation for container in containers if container.result is None]
+            for error in gpu_errors(gpus, [*running, allocation], open_partitions=(SHARING,)):
+                self.report_violation("no GPU is overallocated", f"on {node}, {error}")
 
     def amended(self, node: str, allocation: Allocation) -> None:
         """Record that a running container's resource request has changed."""

@@ -18,6 +18,7 @@ from scheduler.model.spec.gang import Gang
 from scheduler.model.spec.queueing import After, Queueing, Unmet
 from scheduler.model.task_range import ARRAY_TASKS_MIN, RANGES, RANGES_FOR_ALL
 from scheduler.placement.requirements import FREEZE, LIMITS
+from sim.faults.gpus import with_gpus
 from sim.faults.layouts import with_layouts
 from sim.faults.partition_lists import with_partition_list
 from sim.faults.plan import (
@@ -39,7 +40,7 @@ from sim.network import Link
 SEPARATELY_DRAWN = (
     "preemption", "freezing", "lost_ledgers", "old_ledgers", "shared_numbers", "damaged_ledgers", "wrong_clocks",
     "absent_images", "namesakes", "schedules", "protected", "volumes", "ranges", "limits", "reservations",
-    "partition_lists", "layouts",
+    "partition_lists", "layouts", "gpus",
 )  # fmt: skip
 """Features that are drawn from separate random streams, so that they do not alter the rest of an existing seed's
 plan.
@@ -116,7 +117,8 @@ def draw_plan(
         ),
         slow=tuple(name for name in names if features.slow_nodes and rng.random() < 0.4),
     )
-    return _with_layouts(_with_partition_lists(_with_ranges(ranges_rng, plan) if features.ranges else plan))
+    plan = _with_layouts(_with_partition_lists(_with_ranges(ranges_rng, plan) if features.ranges else plan))
+    return with_gpus(plan) if features.gpus else plan
 
 
 def _with_layouts(plan: Plan) -> Plan:
@@ -152,6 +154,7 @@ def _with_rules(rng: random.Random, features: FaultKinds) -> FaultKinds:
         reservations=rng.random() < 0.25,
         partition_lists=rng.random() < 0.25,
         layouts=rng.random() < 0.25,
+        gpus=rng.random() < 0.25,
     )
 
 

@@ -12,6 +12,8 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
 
+import msgspec
+
 from cluster.store.repair import Sync
 from scheduler import Scheduler
 from scheduler.core.commit_order import CommitOrder
@@ -37,6 +39,7 @@ from scheduler.model.events import (
     ContainerEnded,
     ContainerEvent,
     ContainerEvents,
+    DeviceError,
     Event,
     MessagesReceived,
     ResourcesMeasured,
@@ -49,6 +52,7 @@ from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.model.timeline import Timeline
 from sim.faults.disk import CommitLog
+from sim.faults.gpus import counts
 from sim.faults.interfaces import WorldView
 from sim.faults.ledgers import HostLedger
 from sim.faults.plan import SHORT, SHORT_RUN_S, UNIX_ZERO_S
@@ -91,6 +95,7 @@ class Host:
     published: dict[str, tuple[int, bytes]] = field(default_factory=dict)
     ahead_s: float = 0.0
     images_unavailable: bool = False
+    withdrawn_gpus: set[str] = field(default_factory=set)
     crash_steps: int | None = None
     commits: CommitLog = field(default_factory=CommitLog)
     generation: int = 0
@@ -140,7 +145,28 @@ class Host:
 
     def _measure(self) -> None:
         unix_s = self.unix() if self.world.plan.features.wrong_clocks else 0.0
-        self.post(ResourcesMeasured(self.capacity, self.capacity, Resources(), self.labels, unix_s=unix_s))
+        listed = self.world.plan.gpus.get(self.name, ())
+        gpus = tuple(msgspec.structs.replace(gpu, is_withdrawn=gpu.id in self.withdrawn_gpus) for gpu in listed)
+        withdrawn = counts(gpu for gpu in gpus if gpu.is_withdrawn)
+        offered = self.capacity - Resources(extra=withdrawn)
+        self.post(
+            ResourcesMeasured(
+                self.capacity, offered, Resources(), self.labels, unix_s=unix_s, withdrawn=withdrawn, gpus=gpus
+            )
+        )
+
+    def withdraw_gpu(self, gpu: str, *, has_failed: bool) -> None:
+        """Stop offering a GPU. Its tasks continue unless it has failed."""
+        self.withdrawn_gpus.add(gpu)
+        self._measure()
+        for id_, container in list(self.containers.items()):
+            if has_failed and gpu in container.allocation.gpus:
+                self.post(DeviceError(id_, f"GPU {gpu} failed", is_fatal=True))
+
+    def restore_gpus(self) -> None:
+        if self.withdrawn_gpus:
+            self.withdrawn_gpus.clear()
+            self._measure()
 
     def _measure_periodically(self, generation: int) -> None:
         if generation == self.generation:

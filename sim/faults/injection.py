@@ -92,6 +92,9 @@ class FaultInjector:
             case "images away":
                 host.images_unavailable = True
                 after(fault.lasts_s, host.restore_images)
+            case "gpu failure" | "gpu cordon":
+                host.withdraw_gpu(str(fault.steps), has_failed=fault.kind == "gpu failure")
+                after(fault.lasts_s, host.restore_gpus)
 
     def _partition(self, side: tuple[str, ...]) -> None:
         inside: list[Endpoint] = []
@@ -139,3 +142,4 @@ class FaultInjector:
             host.post(SetAccepting(True))
             host.set_clock(0.0)
             host.restore_images()
+            host.restore_gpus()

@@ -6,6 +6,7 @@ A plan is plain data, so it can be printed, shrunk and replayed. `drawn_plan.py`
 from dataclasses import dataclass, field, fields
 
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.gpus import Gpu
 from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
@@ -90,6 +91,7 @@ class FaultKinds:
     reservations: bool = False
     partition_lists: bool = False
     layouts: bool = False
+    gpus: bool = False
 
     def names(self) -> list[str]:
         return [field.name for field in fields(self) if getattr(self, field.name)]
@@ -101,7 +103,7 @@ class Fault:
 
     For a crash, `steps` is the number of further agent steps after which it occurs. A step is a commit or a single
     action. For "old ledger" and "namesake", a nonzero `steps` copies the whole data directory. For "wrong clock", it
-    sets the clock ahead instead of behind.
+    sets the clock ahead instead of behind. For the fault of a GPU, it is the position of that GPU.
     """
 
     at_s: float
@@ -124,6 +126,7 @@ class ClientRequest:
     """"cancel", "requeue" or "hold". A held job is released later."""
     after: tuple[tuple[After, int], ...] = ()
     """The job's dependencies, as (kind, index of an earlier request)."""
+    owner: str = "user"
 
 
 @dataclass(frozen=True)
@@ -143,3 +146,5 @@ class Plan:
     requests: tuple[ClientRequest, ...] = ()
     slow: tuple[str, ...] = field(default=())
     gossip: bool = False
+    gpus: dict[str, tuple[Gpu, ...]] = field(default_factory=dict)
+    """The GPUs of each node that lists them. `capacities` counts them."""

@@ -28,6 +28,7 @@ from scheduler.model.events import (
     SetSetting,
     SubmitJob,
 )
+from scheduler.model.gpu_packing import describe_gpus
 from scheduler.model.job import JobSpec
 from scheduler.model.messages import Item
 from scheduler.model.resources import Resources
@@ -41,6 +42,7 @@ from sim.faults.drawn_plan import draw_plan, rule_settings
 from sim.faults.failover import Failovers
 from sim.faults.final_checks import FinalChecks
 from sim.faults.gossip import GossipMembers
+from sim.faults.gpus import SHARING
 from sim.faults.host import Host
 from sim.faults.injection import FaultInjector
 from sim.faults.layouts import fewest_containers
@@ -148,7 +150,7 @@ class World:
         capacity = self.hosts[node].capacity
         cpu = capacity.cpu_milli * self.config.cpu_ratio_permille // 1000
         memory = capacity.memory_bytes * self.config.memory_ratio_permille // 1000
-        return Resources(cpu, memory, capacity.extra)
+        return Resources(cpu, memory, capacity.extra) + describe_gpus(self.plan.gpus.get(node, ()))
 
     def is_runnable(self, spec: JobSpec) -> bool:
         """Return whether the job could run on the remaining nodes if they were empty, and its dependencies can
@@ -283,6 +285,8 @@ class World:
             self.kernel.after(0.5, self._set, f"licence/{LICENCE}", Licence(count=LICENCES))
         if self.plan.features.preemption:
             self._set_tiers()
+        if self.plan.features.gpus:
+            self.kernel.after(0.5, self._set, f"partition/{SHARING}", Partition(share_gpus=True))
         for name, value in rule_settings(self.plan).items():
             self.kernel.after(0.5, self._set, name, value)
         if self.plan.features.partition_lists:
@@ -346,7 +350,7 @@ class World:
         host = self.hosts[request.home]
         spec = self._with_dependencies(request.spec, request)
         host.request(
-            SubmitJob("user", spec, host.unix()), lambda job: self._acknowledged(number, request.home, job, spec)
+            SubmitJob(request.owner, spec, host.unix()), lambda job: self._acknowledged(number, request.home, job, spec)
         )
         self.kernel.after(CLIENT_RETRY_S, self._submit, number, request)
 

@@ -100,6 +100,7 @@ NEVER_SIMULATED = (
     _NOTICES
     | USAGE_RESETS
     | {"partition.groups", "partition.gpu_idle_cancel_s", "job.gpu_milli", "job.gpu_memory_mib", "job.ignored"}
+    | {"partition.share_gpus"}
 )
 """A trace records neither Unix groups nor how a job reacts to a signal."""
 WITHOUT_EFFECT = (

@@ -1,12 +1,15 @@
 """A simulated cluster of schedulers, and the job specifications that its tests share."""
 
+from collections.abc import Sequence
 from dataclasses import replace
 
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import SubmitJob
+from scheduler.model.gpus import Gpu
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from sim.faults.drawn_plan import draw_plan
+from sim.faults.gpus import with_host_gpus
 from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World
 from sim.network import Link
@@ -37,8 +40,11 @@ def plan(nodes: int, run_mean_s: float, **config: object) -> Plan:
 class Cluster:
     """A simulated cluster that has already formed, with helpers for acting as a client."""
 
-    def __init__(self, nodes: int = 3, run_mean_s: float = 2.0, **config: object) -> None:
-        self.world = World(plan(nodes, run_mean_s, **config))
+    def __init__(
+        self, nodes: int = 3, run_mean_s: float = 2.0, gpus: Sequence[Sequence[Gpu]] = (), **config: object
+    ) -> None:
+        planned = plan(nodes, run_mean_s, **config)
+        self.world = World(with_host_gpus(planned, gpus) if gpus else planned)
         self.world.begin()
         self.run(5.0)
 
@@ -46,9 +52,9 @@ class Cluster:
         self.world.run_until(self.world.kernel.now + seconds)
         assert not self.world.checks.violations
 
-    def submit(self, home: str, spec: JobSpec = SPEC) -> int:
+    def submit(self, home: str, spec: JobSpec = SPEC, owner: str = "user") -> int:
         responses: list[object] = []
-        self.world.hosts[home].request(SubmitJob("user", spec, 0.0), responses.append)
+        self.world.hosts[home].request(SubmitJob(owner, spec, 0.0), responses.append)
         self.run(0.1)
         (job,) = responses
         assert isinstance(job, int)
