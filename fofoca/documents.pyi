@@ -1183,6 +1183,7 @@ class PartitionDocument(TypedDict):
     shards_per_gpu: int
     gpu_idle_notice_s: float
     gpu_idle_cancel_s: float
+    share_gpus: bool
 
 class PartitionViewDocument(TypedDict):
     name: str

@@ -234,11 +234,12 @@ def gpu_room(free: Extra) -> GpuRoom:
     return GpuRoom(len(devices) - len(shared), shared)
 
 
-@lru_cache(maxsize=CACHED_MAX)
-def opens_gpu(request: Extra, free: Extra) -> bool:
-    """Return whether a request fails to fit into the GPUs that are already shared."""
-    shared = [device for device in _devices_in(free) or () if device.group is not None]
-    return take(shared, needs_of(request)) is None
+def without_idle_gpus(free: Resources) -> Resources:
+    """Return a free vector in which only the parts fit that need no idle GPU."""
+    idle = (device for device in _devices_in(free.extra) or () if device.group is None)
+    return free - Resources(
+        extra=tuple(sorted(Counter(name for one in idle for name in whole_names(one.kind)).items()))
+    )
 
 
 def as_whole_gpus(committed: Resources) -> Resources:

@@ -605,7 +605,8 @@ def _with_size_of(host: Report | None, failover: Report) -> Report:
 
 def _supersedes(report: Report, old: Report) -> bool:
     if (report.boot_epoch, report.sequence) == (old.boot_epoch, old.sequence):
-        return (report.ends, report.tiers, report.committed) != (old.ends, old.tiers, old.committed)
+        adds_parts = report.committed != old.committed and old.committed == as_whole_gpus(report.committed)
+        return adds_parts or (report.ends, report.tiers) != (old.ends, old.tiers)
     return (report.boot_epoch, report.sequence) > (old.boot_epoch, old.sequence)
 
 

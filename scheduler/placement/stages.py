@@ -11,7 +11,8 @@ from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
 from scheduler.model.allocated import count_gpus
-from scheduler.model.gpu_packing import needs_of
+from scheduler.model.gpu_packing import gpu_room, needs_of, without_idle_gpus
+from scheduler.model.gpus import part_of
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.custom_engine import CustomEngine
@@ -86,6 +87,8 @@ class StagedSearch:
         self._gpu_nodes: set[str] = set()
         self._reserving_nodes: set[str] = set()
         self._limited_nodes: set[str] = set()
+        self._sharing_nodes: set[str] = set()
+        self._on_shared_gpus = _Stage(lambda node: without_idle_gpus(_within_headroom(node)))
         self._without_gpus = _Stage(self._unless_gpu_node)
         self._beside_reserve = _Stage(_beside_gpu_reserve)
         self._main = self._new_engine(_within_headroom, rank=None)
@@ -130,6 +133,7 @@ class StagedSearch:
         has_gpus = count_gpus(node.largest) > 0
         has_reserve = has_gpus and node.report is not None and node.report.gpu_reserve is not None
         _set_member(self._gpu_nodes, node.name, has_gpus)
+        _set_member(self._sharing_nodes, node.name, has_gpus and bool(gpu_room(node.free.extra).shared))
         _set_member(self._reserving_nodes, node.name, has_reserve)
         _set_member(self._limited_nodes, node.name, node.is_limited)
         self._select_stages()
@@ -139,6 +143,8 @@ class StagedSearch:
 
     def update_free(self, node: Node) -> None:
         name = node.name
+        if name in self._gpu_nodes:
+            _set_member(self._sharing_nodes, name, bool(gpu_room(node.free.extra).shared))
         if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
             self.update_node(node)
         self._main.update_free(node)
@@ -151,7 +157,7 @@ class StagedSearch:
 
     def remove_node(self, name: str) -> None:
         self._nodes.pop(name, None)
-        for names in (self._gpu_nodes, self._reserving_nodes, self._limited_nodes):
+        for names in (self._gpu_nodes, self._sharing_nodes, self._reserving_nodes, self._limited_nodes):
             names.discard(name)
         self._select_stages()
         self._main.remove_node(name)
@@ -163,7 +169,7 @@ class StagedSearch:
 
     @property
     def has_one_stage(self) -> bool:
-        return len(self._cpu_job_stages) == 1
+        return len(self._cpu_job_stages) == 1 and not self._sharing_nodes
 
     def place(
         self,
@@ -221,7 +227,7 @@ class StagedSearch:
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, float, int]:
         """Return a node's stage, its score and its tie-breaker. The smallest key is best."""
-        if len(self._cpu_job_stages) == 1:
+        if len(self._cpu_job_stages) == 1 and not self._sharing_nodes:
             return 0, *self._main.sort_key(request, node, seed, images)
         position = self.stage_of(request, node)
         stage = self._stages(request)[position]
@@ -240,6 +246,8 @@ class StagedSearch:
 
     def _stages(self, request: Resources) -> list[_Stage]:
         if request.extra and needs_of(request.extra):
+            if self._sharing_nodes and part_of(request):  # A part that joins others keeps an idle GPU whole.
+                return [self._on_shared_gpus, *self._gpu_job_stages]
             return self._gpu_job_stages
         return self._cpu_job_stages
 

@@ -5,6 +5,7 @@ from collections.abc import Iterable
 import msgspec
 
 from scheduler.model.allocated import count_gpus
+from scheduler.model.gpu_packing import as_whole_gpus
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import ALL_NODES
@@ -61,7 +62,7 @@ def _partition_view(name: str, partition: Partition, view: ClusterView) -> Parti
         nodes=len(nodes),
         available_nodes=len(available),
         capacity=_total(node.report.allocatable for node in nodes if node.report is not None),
-        free=_total(report.allocatable - report.committed for report in available),
+        free=_total(report.allocatable - as_whole_gpus(report.committed) for report in available),
     )
 
 

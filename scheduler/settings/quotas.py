@@ -316,8 +316,8 @@ def _submitted_amounts(shape: JobShape, tasks: int) -> dict[str, int]:
 def resource_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, Amount]:
     request, times = (shape.request, tasks) if shape.total is None else (shape.total, min(1, tasks))
     billing = billing_milli(settings, shape.partition, request)
-    amounts = (*without_internal(request).items(), *counted_parts(request).items(), (BILLING, billing))
-    return {name: amount * times for name, amount in amounts}
+    amounts: dict[str, Amount] = {**dict(without_internal(request).items()), **counted_parts(request), BILLING: billing}
+    return {name: amount * times for name, amount in amounts.items()}
 
 
 def _running_amounts(settings: ClusterSettings, shape: JobShape, tasks: int) -> dict[str, Amount]:

@@ -27,6 +27,7 @@ from node.api.schema.render import to_document
 from node.driver.cordons import Cordon
 from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
+from scheduler.model.gpu_packing import as_whole_gpus
 from scheduler.model.gpus import visible_extra
 from scheduler.model.power import HostPower
 from scheduler.model.report import Outlook, Report
@@ -223,7 +224,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         stand_in=failover_node if facts.home.is_reachable else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
-        committed=_amounts(report.committed),
+        committed=_amounts(as_whole_gpus(report.committed)),
         used=_amounts(report.used),
         headroom=_amounts(report.headroom),
         overcommit=Ratios(
