@@ -18,7 +18,7 @@ from fofoca_cli.sim.overcommit import parse_ratios, read_scenario_failures
 from fofoca_cli.sim.progress import progress_counter
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.host_lists import expand_hosts
-from node.base.notation.quantities import parse_duration
+from node.base.notation.quantities import parse_duration, parse_size
 from scheduler.model.formatting import pluralize
 lazy from fofoca_cli.sim.compare_gaps import unsimulated_changes
 lazy from fofoca_cli.sim.description import Description
@@ -26,15 +26,17 @@ lazy from fofoca_cli.sim.set_option import with_settings
 lazy from scheduler.model.errors import InvalidSpec
 lazy from scheduler.model.settings import Power
 lazy from scheduler.policy_loading import load_function
-lazy from sim.planning.cluster import NodeType, parse_node_type, warn_about_node_sizes
+lazy from sim.planning.cluster import GPU_BYTES_MIN, NodeType, parse_node_type, warn_about_node_sizes
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.submit_rule import with_submit_rule
 lazy from sim.planning.sweep import sweep
+lazy from sim.planning.thrift import Sharing, with_shared_gpus, with_smaller_requests
 lazy from sim.purchase.future import after_removal
 lazy from sim.purchase.growth import busiest_period, grow, with_added_jobs
 lazy from sim.purchase.offers import Expansion, Offer
 lazy from sim.purchase.request import check_growth
 lazy from sim.replay.jobs import Schedule
+lazy from sim.results.lost_work import EXPORT_USAGE
 lazy from sim.text_files import Findings
 lazy from sim.traces.batch import read_batch
 lazy from sim.traces.batch_trace import BatchTrace
@@ -170,6 +172,40 @@ def _add_jobs(scenario: Scenario, paths: Sequence[str], study: Study) -> Scenari
     return scenario
 
 
+def _share_gpus(scenario: Scenario, text: str, study: Study) -> Scenario:
+    users, *pairs = text.split(",")
+    values = {key: value for key, _, value in (pair.partition("=") for pair in pairs)}
+    example = "own, or all,margin=20%,load=150%,memory=80G"
+    shares = {key: parse_share("--share-gpus", values.pop(key), example) for key in ("margin", "load") if key in values}
+    gpu_bytes = parse_size(values.pop("memory"), "--share-gpus") if "memory" in values else 0
+    sharing = Sharing(users == "all", gpu_bytes=gpu_bytes, **shares)
+    if (
+        users not in ("own", "all")
+        or values
+        or sharing.margin < 0
+        or sharing.load <= 0
+        or 0 < gpu_bytes < GPU_BYTES_MIN
+    ):
+        raise CommandError(f"--share-gpus: {text!r} is not valid. Use a value such as {example}.")
+    shared = with_shared_gpus(scenario, sharing)
+    if shared is scenario:
+        raise CommandError(
+            "--share-gpus has no effect, because no job with one GPU is known to leave room for another. Export "
+            "TRESUsageInTot with sacct, without -X, and give the size of the cluster's GPUs, as in own,memory=80G."
+        )
+    return shared
+
+
+def _smaller_requests(scenario: Scenario, text: str, study: Study) -> Scenario:
+    margin = parse_share("--smaller-requests", text, "20%")
+    if margin < 0:
+        raise CommandError(f"--smaller-requests: {text!r} is not valid. Use a margin of at least 0%.")
+    smaller = with_smaller_requests(scenario, margin)
+    if smaller is scenario:
+        raise CommandError(f"--smaller-requests has no effect, because no job is known to use less. {EXPORT_USAGE}")
+    return smaller
+
+
 def _submit_rule(scenario: Scenario, name: str, study: Study) -> Scenario:
     try:
         rule = load_function(name, str(Path.cwd()), "submission rule", "job")
@@ -219,6 +255,25 @@ KINDS = {
     ),
     "sleep-after": Kind("TIME", "Switch hosts off after this idle time.", "hosts that sleep after {}", _sleep),
     "boot-time": Kind("TIME", "Boot time of sleeping hosts. [default: 3m]", "a boot time of {}", on_scenario=_boot),
+    "add-jobs": Kind(
+        "TRACE",
+        "Add the jobs of another history, such as those of a new group.",
+        "the jobs of {}",
+        on_scenario=_add_jobs,
+        multiple=True,
+    ),
+    "share-gpus": Kind(
+        "own|all[,KEY=VALUE...]",
+        "Give measured jobs parts of GPUs, shared with their user's jobs or with all. Keys: margin, load, memory.",
+        "shared GPUs ({})",
+        on_scenario=_share_gpus,
+    ),
+    "smaller-requests": Kind(
+        "MARGIN",
+        "Reduce the requests for cores and memory to the measured usage plus a margin, such as 20%.",
+        "requests of {} above the usage",
+        on_scenario=_smaller_requests,
+    ),
     "add": Kind(
         "COUNTxTYPE",
         "Add nodes, such as 4xbig for a node type, or 4xn3 for copies of node n3.",
@@ -227,13 +282,6 @@ KINDS = {
         multiple=True,
     ),
     "remove": Kind("NODES", "Remove nodes, such as c[1-4].", "the removal of {}", on_scenario=_remove, multiple=True),
-    "add-jobs": Kind(
-        "TRACE",
-        "Add the jobs of another history, such as those of a new group.",
-        "the jobs of {}",
-        on_scenario=_add_jobs,
-        multiple=True,
-    ),
     "growth": Kind(
         "[ACCOUNT=]PERCENT",
         "Growth in the number of jobs, such as 30% or physics=80%.",

@@ -82,7 +82,7 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     def __post_init__(self) -> None:
         if self.models and (self.model or sum(self.models.values()) > self.gpus):
             raise ValueError("models: set gpus to the total number of whole GPUs, and omit model")
-        if isinstance(self.gpu_memory, dict) and not self.gpu_memory.keys() <= {self.model, *self.models}:
+        if isinstance(self.gpu_memory, dict) and not set(map(str.lower, self.gpu_memory)) <= self.gpu_counts.keys():
             raise ValueError("gpu_memory: use one size, or the names in models as keys")
         if any(0 < size < GPU_BYTES_MIN for size in self.gpu_sizes.values()):
             raise ValueError("gpu_memory: the size is too small for a GPU. Add a unit, as in 80G")

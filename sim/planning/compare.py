@@ -221,14 +221,15 @@ class ClusterComparison:
 
     @cached_property
     def pessimistic(self) -> ClusterComparison | None:
-        """The comparison with the worst usage that the history allows, if the change sets other overcommit ratios.
+        """The comparison with the worst usage that the history allows, if the change overcommits or shares GPUs.
 
         The first access replays the history.
         """
-        if not changes_ratios(self.past.config, self.future.config) or not self.future.overcommits:
+        has_new_ratios = changes_ratios(self.past.config, self.future.config) and self.future.overcommits
+        if not (has_new_ratios or self.future.shares_gpus):
             return None
         past, future = (side._replace(is_pessimistic=True) for side in (self.past, self.future))
-        before = replay_of(past, past.replay(), self.workload) if past.overcommits else self.before
+        before = replay_of(past, past.replay(), self.workload) if past.has_contention else self.before
         after = replay_of(future, future.replay(), self.workload)
         return ClusterComparison(past, future, [(before, after)], self.validation)
 
@@ -473,7 +474,7 @@ def _utilisation(scenario: Scenario, schedule: Schedule) -> dict[str, float]:
             busy_s = min(work.run_s[job], last_s - start_s)
             core_s += busy_s * (details.cpu_milli / 1000 or work.needs[job])
             mib_s += busy_s * details.memory_mib
-            gpu_s += busy_s * details.gpus
+            gpu_s += busy_s * details.gpu_amount
     hosts = scenario.hosts if scenario.cluster else []
     physical_mib = sum(host.memory_mib for host in hosts) * 1000 / scenario.config.memory_ratio_permille
     capacities = schedule.processors, physical_mib, sum(host.gpus for host in hosts)

@@ -8,12 +8,14 @@ import dataclasses
 from collections import Counter
 from collections.abc import Callable, Sequence
 from math import ceil
+from operator import attrgetter
 from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.formatting import pluralize
+from scheduler.model.gpus import Gpu
 from scheduler.model.job import JobSpec, Operator
 from scheduler.model.resources import Resources
 from scheduler.model.settings import AnySetting, Partition
@@ -32,7 +34,7 @@ from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANN
 from sim.replay.failing import replay_failing
 from sim.replay.fast_queue import FastQueue, JobCache
 from sim.replay.job_resolver import JobResolver, Rules
-from sim.replay.job_shapes import Host
+from sim.replay.job_shapes import UNKNOWN_GPU_BYTES, Host
 from sim.replay.jobs import AGENTS, Schedule, Watch, replay_jobs
 from sim.replay.outages import Outage, to_processor_outages
 from sim.replay.overcommitted_queue import OvercommittedQueue
@@ -89,6 +91,8 @@ class Scenario(NamedTuple):
     """Whether a submission rule has lengthened the run times of the workload."""
     is_pessimistic: bool = False
     """Whether overcommitted jobs have the worst usage that the history allows, as `contention.py` describes."""
+    shares_gpus: bool = False
+    """Whether jobs that ran alone have received parts of GPUs. Recorded parts already include their slowdown."""
 
     @property
     def processors(self) -> int:
@@ -105,7 +109,11 @@ class Scenario(NamedTuple):
         """The cluster's hosts, or one host per processor if there is no cluster."""
         if self.cluster is None:
             return [Host(f"n{number}", 1) for number in range(1, self.processors + 1)]
-        return hosts_of(self.cluster, self.source)
+        return hosts_of(self.cluster, self.source, with_devices=self._has_parts and self.engine is FOFOCA_QUEUE)
+
+    @property
+    def _has_parts(self) -> bool:
+        return self.cluster is not None and any(map(attrgetter("gpu_milli"), self.source.workload.details))
 
     @property
     def effective_settings(self) -> Settings:
@@ -130,7 +138,8 @@ class Scenario(NamedTuple):
     def rule_features(self) -> set[str]:
         """The features that the settings, the configuration and the outages use."""
         config = dataclasses.replace(self.config, queue_policy=self.queue_policy)
-        return engines.rule_features(self.settings, config, has_outages=bool(self.outages))
+        features = engines.rule_features(self.settings, config, has_outages=bool(self.outages))
+        return features | {"job.gpu_milli"} if self._has_parts else features - engines.PARTS
 
     @property
     def _node_features(self) -> set[str]:
@@ -157,13 +166,17 @@ class Scenario(NamedTuple):
     def overcommits(self) -> bool:
         return self.cluster is not None and overcommits(self.config)
 
+    @property
+    def has_contention(self) -> bool:
+        return self.overcommits or self.shares_gpus
+
     def require_contention(self) -> None:
-        """Raise SimulationError if the nodes are overcommitted, and the engine can neither slow down nor evict jobs."""
-        if self.overcommits and self.engine is not FOFOCA_QUEUE:
+        """Raise SimulationError if jobs compete on a node, and the engine can neither slow down nor evict them."""
+        if self.has_contention and self.engine is not FOFOCA_QUEUE:
             remedy = f"Use --policy {AGENTS}" if self.homes is None else "Remove --homes or --engine agents"
             raise SimulationError(
-                f"Cannot simulate overcommitted nodes with the {self.engine.name}, because it neither slows down nor "
-                f"evicts jobs. {remedy}."
+                f"Cannot simulate {'overcommitted nodes' if self.overcommits else 'shared GPUs'} with the "
+                f"{self.engine.name}, because it neither slows down nor evicts jobs. {remedy}."
             )
 
     @property
@@ -179,7 +192,7 @@ class Scenario(NamedTuple):
         """The fastest of the permitted engines that honours the scenario's rules."""
         if self.homes is not None:
             return AGENT_SIMULATION
-        if self.overcommits and self.policy in (AGENTS, *QUEUE_POLICIES):
+        if self.has_contention and self.policy in (AGENTS, *QUEUE_POLICIES):
             return FOFOCA_QUEUE
         if self.policy == AGENTS:
             permitted = [FAST_QUEUE, FOFOCA_QUEUE] if self.fast and self.cluster else [FOFOCA_QUEUE]
@@ -215,12 +228,12 @@ class Scenario(NamedTuple):
 
     def ignored_demand(self) -> dict[str, str]:
         """Return a clause for each partition whose jobs request something that the replay ignores."""
-        has_devices = self.cluster is not None and self.engine is not PLANNER
+        honours = self.engine.honours if self.cluster else frozenset()
         default = self.default_partition
         counts = Counter[tuple[str, str]]()
         for job in self.source.workload.details:
-            request = job.ignored or ("parts of GPUs" if job.gpu_milli else "")
-            if request or (job.gpus and not has_devices):
+            request = job.ignored or ("parts of GPUs" if job.gpu_milli and "job.gpu_milli" not in honours else "")
+            if request or (job.gpus and "job.gpus" not in honours):
                 counts[job.partition or default, request or "GPUs"] += 1
         return {
             partition: f"the replay ignores the requests of {count:,} {pluralize('job', count)} for {request}"
@@ -309,10 +322,10 @@ class Scenario(NamedTuple):
         speeds = self._speeds
         if speeds:
             work, on_start = _with_speeds(work, speeds, on_start)
-        elif self.overcommits:
+        elif self.has_contention:
             work = work.select(range(len(work)))  # The replay changes the run times.
         planner: AgentsQueue | FastQueue
-        if self.overcommits:
+        if self.has_contention:
             rules = self._rules(on_start)
             planner = OvercommittedQueue(self.hosts, rules, self._physical_sizes(), work, self.is_pessimistic)
         else:
@@ -373,7 +386,7 @@ def default_policy(source: BatchTrace, *, on_nodes: bool) -> str:
     return AGENTS if on_nodes and detailed else "easy"
 
 
-def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
+def hosts_of(cluster: Cluster, source: BatchTrace, *, with_devices: bool = False) -> list[Host]:
     """Return the cluster's hosts.
 
     Hosts have memory only if the trace records the memory of its jobs. GPUs without a model can run jobs for any model.
@@ -389,6 +402,7 @@ def hosts_of(cluster: Cluster, source: BatchTrace) -> list[Host]:
             gpus=spec.gpus,
             gpu_models=_gpu_models(kind, models),
             slices=tuple(map(str.lower, kind.slices)),
+            devices=_devices(kind, models) if with_devices else (),
         )
         for kind in cluster.types
         for spec in kind.specs()
@@ -401,6 +415,19 @@ def _gpu_models(kind: NodeType, models: set[str]) -> tuple[tuple[str, int], ...]
     if untyped := counts.pop("", 0):
         counts |= {model: counts.get(model, 0) + untyped for model in models}
     return tuple(sorted(counts.items()))
+
+
+def _devices(kind: NodeType, models: set[str]) -> tuple[Gpu, ...]:
+    """Return a node's GPUs. A device has one type, so those without a model get the cluster's only one, if any."""
+    only_model = next(iter(models)) if len(models) == 1 else ""
+    sizes = kind.gpu_sizes
+    gpus = [
+        Gpu(f"{model}:{index}", model or only_model, sizes[model] or UNKNOWN_GPU_BYTES)
+        for model, count in kind.gpu_counts.items()
+        for index in range(count)
+    ]
+    slices = Counter(kind.slices).elements()
+    return (*gpus, *(Gpu(f"slice {index}", name.lower(), is_slice=True) for index, name in enumerate(slices)))
 
 
 def partition_members(scenario: Scenario, *, with_full_nodes: bool = False) -> dict[str, list[str]]:

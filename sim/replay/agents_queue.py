@@ -20,6 +20,7 @@ from scheduler.core.timers import Timers
 from scheduler.home.deferral import deferred_until_unix_s, just_after_s
 from scheduler.model.cluster_version import ActiveVersion
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.gpu_table import GpuTable
 from scheduler.model.messages import PendingJob
 from scheduler.model.report import Report
 from scheduler.model.resources import WHOLE
@@ -104,6 +105,9 @@ class AgentsQueue(JobResolver):
             self._orders: InstantOrders = orders
         else:
             self._orders = self._create_orders(shared)
+            for host in self._hosts:
+                if host.devices:
+                    self._orders.gpu_tables.setdefault(host.name, GpuTable()).set_gpus(host.devices)
             plan = BackfillPlan(self._view, CachedReleases(self._view), is_conservative=is_conservative)
         self._waitlist = Waitlist(shared, plan.is_feasible, plan.scopes.scope)
         self.sleeping: SleepingHosts | None = None

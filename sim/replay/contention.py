@@ -8,6 +8,9 @@ peak in the second. A job never uses more than its request, and it uses all of i
 
 In a pessimistic replay, a job holds its peak memory throughout, and uses all its cores until it has used its CPU time.
 A job with a partial measurement uses its full request.
+
+The jobs on one GPU take turns, and all slow down once their utilisations exceed 100% in total. In a pessimistic replay,
+their bursts also collide below that, and switching between them costs time.
 """
 
 from collections.abc import Iterable
@@ -26,6 +29,15 @@ from scheduler.model.resources import WHOLE, Resources
 from scheduler.overcommit.node import NodeOvercommit, Use
 from sim.replay.job_shapes import Host
 from sim.replay.workload import Workload
+
+SWITCHING_COST = 0.1
+
+
+def gpu_speed(own: float, others: float, *, is_pessimistic: bool) -> float:
+    """Return the speed of a job on a shared GPU, given its utilisation and the sum of its neighbours'."""
+    if is_pessimistic and others:
+        return 1 / (max(own + others, 1 + own * others) * (1 + SWITCHING_COST))
+    return 1 / max(1.0, own + others)
 
 
 def overcommits_cpu(config: SchedulerConfig) -> bool:

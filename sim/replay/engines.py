@@ -54,6 +54,8 @@ _RESTARTS = frozenset({"partition.requeue", "job.requeued"})
 
 SLEEP = _features("power", "enabled idle_s spare excluded_nodes excluded_partitions stop_timeout_s start_rate")
 """The features of sleeping hosts. The agent simulation of a trace has no programs that switch hosts."""
+PARTS = _features("job", "gpu_milli gpu_memory_mib gpu_is_open") | {"partition.share_gpus"}
+"""The features of parts of GPUs. Only the Fofoca queue lists the devices of its nodes."""
 
 PLANNER = Engine("planner", frozenset({"scheduler.queue_policy", "node.failures"}))
 FAST_QUEUE = Engine(
@@ -81,6 +83,7 @@ FOFOCA_QUEUE = Engine(
     | FAST_QUEUE.honours
     | DROPS_JOBS
     | SLEEP
+    | PARTS
     | _PREEMPTION
     | _RESTARTS
     | _features(_LIMITED, "minutes_max budget_decays run_minutes_max")
@@ -88,7 +91,7 @@ FOFOCA_QUEUE = Engine(
     | _features("scheduler", "policy near_equal_permille reservations_max")
     | {"licence.count", "job.licences", "policy.batch_lost_grace_s"},
 )
-AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours - SLEEP | {"preemption.freeze_timed"})
+AGENT_SIMULATION = Engine("agent simulation", FOFOCA_QUEUE.honours - SLEEP - PARTS | {"preemption.freeze_timed"})
 
 ACCOUNTING_LIMITS = frozenset(
     feature
@@ -96,12 +99,7 @@ ACCOUNTING_LIMITS = frozenset(
     if feature.partition(".")[0] in _LIMITED.split() and feature.endswith(("_max", "_max_s", "_min"))
 )
 """The limits of users, accounts, associations and QOS."""
-NEVER_SIMULATED = (
-    _NOTICES
-    | USAGE_RESETS
-    | {"partition.groups", "partition.gpu_idle_cancel_s", "job.gpu_milli", "job.gpu_memory_mib", "job.ignored"}
-    | {"partition.share_gpus"}
-)
+NEVER_SIMULATED = _NOTICES | USAGE_RESETS | {"partition.groups", "partition.gpu_idle_cancel_s", "job.ignored"}
 """A trace records neither Unix groups nor how a job reacts to a signal."""
 WITHOUT_EFFECT = (
     # A trace records the final request of each job, so defaults do not matter.
@@ -159,8 +157,9 @@ def request_features(jobs: Sequence[Details]) -> set[str]:
 
 
 def format_features(features: Collection[str]) -> str:
-    names = sorted(feature for feature in features if feature not in REQUESTS)
-    requests = [name for feature, name in REQUESTS.items() if feature in features]
+    known = REQUESTS | {"job.gpu_milli": "parts of GPUs"}
+    names = sorted(feature for feature in features if feature not in known)
+    requests = [name for feature, name in known.items() if feature in features]
     if requests:
         names.append(f"the jobs' {', '.join(requests)}")
     return ", ".join(names)

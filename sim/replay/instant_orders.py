@@ -8,6 +8,7 @@ from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
 from scheduler.core.effects import Effects
+from scheduler.model.gpu_table import GpuTable
 from scheduler.model.messages import PlaceGang, PlaceTasks
 from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.cluster_view import claim_key
@@ -37,6 +38,10 @@ class InstantOrders(PlacementDirectives):
         super().__init__(shared)
         self._issued: list[IssuedOrder] = []
         self._running: dict[str, int] = {}
+        self.gpu_tables: dict[str, GpuTable] = {}
+        """The holders of each GPU, for the nodes that list their devices."""
+        self.part_gpus: dict[int, tuple[str, ...]] = {}
+        """The node and the GPU of each order for a part."""
 
     def issue(
         self,
@@ -50,6 +55,8 @@ class InstantOrders(PlacementDirectives):
     ) -> int:
         number = next(self.numbers)
         end_s = fx.now + estimate_s
+        if self.gpu_tables:
+            requests = {node: self._bind(number, node, requests[node]) for node in placements}
         self._directives[number] = Directive(job, units, requests, dict(placements), end_s)
         for node, tasks in placements.items():
             request = requests[node]
@@ -59,6 +66,18 @@ class InstantOrders(PlacementDirectives):
             if running == 1:
                 self._view.claim(node, node, WHOLE)
         return number
+
+    def _bind(self, number: int, node: str, request: Resources) -> Resources:
+        """Choose the GPUs as the node would, and return the request with them."""
+        table = self.gpu_tables.get(node)
+        if table is None:
+            return request
+        choice = table.choose(request)
+        assert choice is not None
+        table.add(number, request, choice)
+        if choice.part_bytes:
+            self.part_gpus[number] = node, *choice.gpus
+        return table.bound(number, request)
 
     def send(self, number: int, home: str, message: PlaceTasks | PlaceGang) -> None:
         self._issued.append(IssuedOrder(number, message.job, message.nodes))
@@ -75,6 +94,9 @@ class InstantOrders(PlacementDirectives):
         order = self._directives.pop(number, None)
         if order is not None:
             for node in order.placements:
+                if node in self.gpu_tables:
+                    self.gpu_tables[node].remove(number)
+                    self.part_gpus.pop(number, None)
                 self._view.release(claim_key(0, number, node))
                 self._running[node] -= 1
                 if not self._running[node]:

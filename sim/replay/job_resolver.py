@@ -11,6 +11,7 @@ from msgspec import structs
 from scheduler.core.clock import WallClock
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.model.gpus import ANY_USER, with_gpu_need
 from scheduler.model.job import Constraint, JobSpec
 from scheduler.model.job_id import make_job_id, split_job_id
 from scheduler.model.messages import Draws
@@ -132,7 +133,10 @@ class JobResolver:
             return TOO_LARGE
         resolved = self._apply_settings(now_s, owner, spec)
         if isinstance(resolved, str):
-            return self._apply_settings(now_s, owner, self.without_overrun(owner, spec))
+            resolved = self._apply_settings(now_s, owner, self.without_overrun(owner, spec))
+        if details.gpu_is_open and not isinstance(resolved, str):
+            request = with_gpu_need(resolved.spec.request, spec.gpu, ANY_USER)
+            return resolved._replace(spec=structs.replace(resolved.spec, request=request))
         return resolved
 
     def without_overrun(self, owner: str, spec: JobSpec) -> JobSpec:

@@ -8,9 +8,13 @@ simulate the same jobs.
 
 from collections import Counter
 from collections.abc import Hashable, Mapping, Sequence
+from functools import cache
 from math import ceil
 from typing import NamedTuple
 
+from scheduler.model.gpu_packing import describe_gpus
+from scheduler.model.gpus import GPU as GPU
+from scheduler.model.gpus import NO_NEED, Extra, Gpu, GpuNeed, with_gpu_need
 from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.layout import choose_layout
 from scheduler.model.resources import Resources
@@ -19,11 +23,13 @@ from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
 from scheduler.placement.fit import first_unmet, fits
 from scheduler.settings.store import ClusterSettings
+from sim.replay.nodes import WHOLE_MILLI
 from sim.replay.workload import Details
 
 MIB = 1 << 20
 """If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
-GPU = "gpu"
+UNKNOWN_GPU_BYTES = 1000 * MIB
+"""The placeholder for the size of a GPU, on which fractions of it are exact."""
 _SMALLEST = Resources(1000, MIB)
 _NO_PARTITION = Partition()
 
@@ -41,6 +47,8 @@ class Host(NamedTuple):
     """The number of devices that jobs can request by each model, including the slices."""
     slices: tuple[str, ...] = ()
     """The models that are MIG slices. Only jobs that request such a model get them."""
+    devices: tuple[Gpu, ...] = ()
+    """The individual GPUs and slices. They are listed only if some job requests a part."""
 
     def gpu_count(self, pool: str) -> int:
         """Return the number of devices of a model, or of all whole GPUs for ""."""
@@ -48,11 +56,12 @@ class Host(NamedTuple):
 
     @property
     def capacity(self) -> Resources:
-        extra = _gpu_resources({"": self.gpus, **dict(self.gpu_models)})
-        return Resources(self.processors * 1000, (self.memory_mib or self.processors) * MIB, extra)
+        extra = _gpu_resources({"": len(self.devices) or self.gpus, **dict(self.gpu_models)})
+        capacity = Resources(self.processors * 1000, (self.memory_mib or self.processors) * MIB, extra)
+        return capacity + describe_gpus(self.devices) if self.devices else capacity
 
 
-def _gpu_resources(counts: Mapping[str, int]) -> tuple[tuple[str, int], ...]:
+def _gpu_resources(counts: Mapping[str, int]) -> Extra:
     return tuple((f"{GPU}/{pool}" if pool else GPU, count) for pool, count in sorted(counts.items()) if count)
 
 
@@ -65,6 +74,8 @@ class JobShapes:
         self._has_memory_data = all(host.memory_mib for host in hosts)
         self._models = {model for host in hosts for model, count in host.gpu_models if count}
         self._slices = {model for host in hosts for model in host.slices}
+        self._has_devices = any(host.devices for host in hosts)
+        self._gpu_sizes = cache(self._find_gpu_sizes)
         self._partitions = dict(settings.of_kind(Partition))
         self._default = next((name for name, partition in self._partitions.items() if partition.default), "")
         self._shares: dict[Hashable, tuple[int, Resources]] = {}
@@ -95,6 +106,7 @@ class JobShapes:
             name="job",
             argv=("run",),
             request=share,
+            gpu=self._part(details),
             time_limit_s=estimate_s,
             on_lost=OnLost.REQUEUE if restarts else OnLost.FAIL,
             gang=gang,
@@ -109,6 +121,27 @@ class JobShapes:
             return (details.gpu_model,)
         return ("", details.gpu_model) if details.gpu_model in self._models else ("",)
 
+    def _gpu_request(self, details: Details, count: int) -> Extra:
+        if (part := self._part(details)) != NO_NEED:
+            return with_gpu_need(Resources(), part).extra
+        pools = self.gpu_pools(details)
+        # The agents count a slice as a GPU too, and their choice of devices keeps it from other jobs.
+        return _gpu_resources(dict.fromkeys(("", *pools) if pools and self._has_devices else pools, count))
+
+    def _part(self, details: Details) -> GpuNeed:
+        """Return a job's part. Among equal GPUs it is a fraction, because only that counts exactly against quotas."""
+        if not (details.gpu_milli and self._has_devices):
+            return NO_NEED
+        model = self.gpu_pools(details)[-1]
+        sizes = self._gpu_sizes(details.partition, model) if details.gpu_memory_mib else ()
+        part_bytes = details.gpu_memory_mib * MIB
+        milli = ceil(part_bytes * WHOLE_MILLI / sizes[0]) if sizes else details.gpu_milli
+        return GpuNeed(part_bytes, type=model) if len(sizes) > 1 else GpuNeed(milli=milli, type=model)
+
+    def _find_gpu_sizes(self, partition: str, model: str) -> tuple[int, ...]:
+        gpus = (gpu for host in self.hosts_in(partition) for gpu in host.devices if model in ("", gpu.type))
+        return tuple({gpu.memory_bytes for gpu in gpus} - {0, UNKNOWN_GPU_BYTES})
+
     def _account(self, recorded: str) -> str:
         """Return the account to request. An unknown one is omitted, unless the cluster requires an association."""
         # An import has no associations with Slurm's root account.
@@ -118,7 +151,8 @@ class JobShapes:
     def share(self, need: int, details: Details) -> tuple[int, Resources]:
         """Return the job's node count and its resources per node. The count is 0 if too few nodes are large enough."""
         partition = (details.partition or self._default) if self._partitions else ""
-        key = partition, need, details.nodes, details.memory_mib, details.gpus, details.gpu_model, details.cpu_milli
+        gpus = details.gpus, details.gpu_model, details.gpu_milli, details.gpu_memory_mib
+        key = partition, need, details.nodes, details.memory_mib, details.cpu_milli, *gpus
         shape = self._shares.get(key)
         if shape is None:
             shape = self._shares[key] = self._split(need, details, self._partition_capacities(partition))
@@ -126,11 +160,11 @@ class JobShapes:
 
     def _split(self, need: int, details: Details, capacities: Counter[Resources]) -> tuple[int, Resources]:
         cores_max = max(1, max((capacity.cpu_milli for capacity in capacities), default=0) // 1000)
-        nodes_max = 1 if details.nodes == 1 else capacities.total()
+        nodes_max = 1 if details.nodes == 1 or details.gpu_milli else capacities.total()
         for nodes in range(max(1, details.nodes, ceil(need / cores_max)), nodes_max + 1):
             cores = ceil(need / nodes)
             memory_mib = max(1, ceil(details.memory_mib / nodes)) if self._has_memory_data else cores
-            extra = _gpu_resources(dict.fromkeys(self.gpu_pools(details), ceil(details.gpus / nodes)))
+            extra = self._gpu_request(details, ceil(details.gpus / nodes))
             share = Resources(cores * 1000, memory_mib * MIB, extra)
             if details.cpu_milli and nodes == 1:
                 memory_bytes = share.memory_bytes if self._has_memory_data else details.cpu_milli * MIB // 1000

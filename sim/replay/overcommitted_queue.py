@@ -1,4 +1,4 @@
-"""Replay batch jobs on overcommitted nodes, where jobs slow each other down and memory shortages evict them.
+"""Replay batch jobs on overcommitted nodes or shared GPUs, where jobs slow each other down or are evicted.
 
 `contention.py` models each node. A gang advances at the speed of its slowest member. An evicted job restarts from the
 beginning once a node has headroom for it. A job that is slowed beyond its time limit still finishes, as if its owner
@@ -6,7 +6,7 @@ had raised the limit, and is listed in `overruns`. Tasks are never frozen.
 """
 
 from bisect import insort
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from heapq import heappop, heappush
@@ -24,7 +24,7 @@ from scheduler.overcommit.relief import EvictionCandidate, choose_victim, is_evi
 from scheduler.placement.memory_need import await_peak
 from scheduler.settings.store import ClusterSettings
 from sim.replay.agents_queue import NO_JOBS, AgentsQueue
-from sim.replay.contention import Member, SharedNode, overcommits_memory
+from sim.replay.contention import Member, SharedNode, gpu_speed, overcommits_memory
 from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import MIB, Host, JobShapes
 from sim.replay.overcommit_rules import UsageGossip
@@ -50,6 +50,8 @@ class _Progress:
     speed: float = 1.0
     delay_s: float = 0.0
     due_s: float = inf
+    on_gpu: dict[int, float] | None = None
+    """The utilisation of each job on the GPU of which this job has a part."""
 
 
 class _PhysicalShapes(JobShapes):
@@ -94,6 +96,7 @@ class OvercommittedQueue(AgentsQueue):
         self._learns = self.config.learn_cpu or self.config.learn_memory
         self._gossip = UsageGossip(list(self._nodes.values()))
         self._progress: dict[int, _Progress] = {}
+        self._gpus: dict[tuple[str, ...], dict[int, float]] = defaultdict(dict)
         self._evicted_bytes: dict[int, int] = {}
         self._milestones: list[tuple[float, int]] = []
         self._measurements: list[tuple[float, str]] = []
@@ -161,21 +164,34 @@ class OvercommittedQueue(AgentsQueue):
         second_phase_s = run_s / 2 if self._has_memory else 0.0
         if self._is_pessimistic:
             second_phase_s = run_s * max(0.0, 1 - (usage.cpu or 1.0))
-        self._progress[job] = _Progress(
+        progress = self._progress[job] = _Progress(
             [self._nodes[name] for name in nodes], now_s, run_s - second_phase_s, second_phase_s
         )
-        self._set_speed(now_s, job)
+        if gpu := self._orders.part_gpus.get(number):
+            progress.on_gpu = self._gpus[gpu]
+            measured = self._work.usage[job].gpu if self._work.usage else None
+            progress.on_gpu[job] = self._work.details[job].gpu_amount if measured is None else measured
+        for affected in progress.on_gpu or (job,):
+            self._set_speed(now_s, affected)
 
     def _release(self, now_s: float, job: int) -> None:
         super()._release(now_s, job)
-        for node in self._progress.pop(job).nodes:
+        progress = self._progress.pop(job)
+        for node in progress.nodes:
             node.remove(job)
             self._changed[node.name] = node
+        if progress.on_gpu:
+            del progress.on_gpu[job]
+            for neighbour in progress.on_gpu:
+                self._set_speed(now_s, neighbour)
 
     def _set_speed(self, now_s: float, job: int) -> None:
         """Account for a job's progress until now, and schedule its next milestone at its current speed."""
         progress = self._progress[job]
         speed = min(node.members[job].speed for node in progress.nodes)
+        if progress.on_gpu:
+            others = sum(use for other, use in progress.on_gpu.items() if other != job)
+            speed = min(speed, gpu_speed(progress.on_gpu[job], others, is_pessimistic=self._is_pessimistic))
         if speed == progress.speed and progress.due_s < inf:
             return
         elapsed_s = now_s - progress.updated_s

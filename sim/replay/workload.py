@@ -65,6 +65,8 @@ class Details(NamedTuple):
     """The thousandths of its one GPU that the job requests, or 0 for whole GPUs."""
     gpu_memory_mib: int = 0
     """The size of that part, if the job requests it by memory. `gpu_milli` applies where a GPU's size is unknown."""
+    gpu_is_open: bool = False
+    """Whether the part shares its GPU with other users' parts even if its partition does not allow that."""
     ignored: str = ""
     """A request that no replay can honour, such as `gres/mps`."""
 
@@ -74,12 +76,12 @@ class Details(NamedTuple):
         return self.gpu_milli / WHOLE_MILLI or self.gpus
 
     def with_gpus(self, amount: float) -> Details:
-        """Return the details with a number of GPUs, which is either whole or a fraction of one GPU."""
+        """Return the details with a number of GPUs, which is either whole or a fraction that is open to all."""
         milli = max(1, math.floor(amount * WHOLE_MILLI + 1e-6)) if amount else 0  # Three thirds must fit on one GPU.
         gpus = math.ceil(milli / WHOLE_MILLI)
         if milli % WHOLE_MILLI and (gpus > 1 or self.nodes > 1):
             return self._replace(gpus=gpus, ignored="fractions of several GPUs")
-        return self._replace(gpus=gpus, gpu_milli=milli % WHOLE_MILLI)
+        return self._replace(gpus=gpus, gpu_milli=milli % WHOLE_MILLI, gpu_is_open=0 < milli < WHOLE_MILLI)
 
 
 class JobUsage(NamedTuple):

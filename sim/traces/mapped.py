@@ -596,7 +596,7 @@ class _JobParser:
             return details._replace(ignored="parts of GPUs of unknown size")
         if part or gpus:
             details = details._replace(gpu_model=model.lower(), gpu_memory_mib=ceil(part_mib or 0))
-        return details.with_gpus(part or gpus)
+        return details.with_gpus(part)._replace(gpu_is_open=False) if part else details.with_gpus(gpus)
 
     def _duration_s(self, row: Row, start_s: float) -> float:
         assert self._values.end is not None

@@ -121,7 +121,8 @@ class Mapping(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """The earlier attempts of a batch job, as `START/END` in Unix seconds with spaces between them."""
     gpu_model: TraceColumn | None = None
     gpu_part: TraceColumn | None = None
-    """The fraction of one GPU that a batch job had. Where it is not empty, it replaces `gpus`."""
+    """The fraction of one GPU that a batch job had. Where it is not empty, it replaces `gpus`, and the
+    partition decides whether other users share that GPU."""
     gpu_part_memory: TraceColumn | None = None
     gpu_used: TraceColumn | None = None
     gpu_memory_used: TraceColumn | None = None

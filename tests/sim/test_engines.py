@@ -30,7 +30,13 @@ def test_every_setting_and_job_field_is_classified_once() -> None:
     # All engines receive the ratios as larger nodes.
     features += [f"scheduler.{field}" for field in Rules.__struct_fields__ if "ratio" not in field]
     features += ["node.speed", "node.failures"]
-    classified = [*AGENT_SIMULATION.honours, *engines.SLEEP, *engines.NEVER_SIMULATED, *engines.WITHOUT_EFFECT]
+    classified = [
+        *AGENT_SIMULATION.honours,
+        *engines.SLEEP,
+        *engines.PARTS,
+        *engines.NEVER_SIMULATED,
+        *engines.WITHOUT_EFFECT,
+    ]
     assert set(features) == set(classified), "Classify the field in sim/replay/engines.py."
     assert len(features) == len(classified)
 
