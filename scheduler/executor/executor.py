@@ -67,6 +67,7 @@ from scheduler.model.events import (
     StopOrphans,
 )
 from scheduler.model.gpu_table import GpuChoice
+from scheduler.model.gpus import part_of
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -264,9 +265,9 @@ class Executor(Component):
     def on_admit(self, fx: Effects, home: str, request: Admit) -> None:
         """Admit or refuse each task in the request, and send the response together with a current report."""
         self.freezer.return_cpu(fx)  # an earlier item in this message may have released a hold
-        # The home may not have received a change of the partition yet.
-        if (spec := with_gpu_request(self._settings, request.owner, request.spec)) is not request.spec:
-            request = replace(request, spec=spec)
+        if (part := part_of(request.spec.request)) and part.group != request.owner:
+            # The partition may have stopped allowing other users, and the home may not have received that yet.
+            request = replace(request, spec=with_gpu_request(self._settings, request.owner, request.spec))
         admitted: list[tuple[int, int]] = []
         refused: dict[Refusal, list[tuple[int, int]]] = {}
         for index, attempt in request.tasks:

@@ -27,7 +27,7 @@ from scheduler.model.job import JobRecord, PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.layout import task_label
 from scheduler.model.reasons import for_job
-from scheduler.model.resources import format_amount
+from scheduler.model.resources import GPU_MEMORY, GPU_SHARE, format_amount
 from scheduler.model.schedule import parse_run_key
 from scheduler.model.task import Failure
 from scheduler.placement.affinity import address_constraints, affinity_constraints
@@ -410,6 +410,10 @@ def _describe_oversized(job: Job, dimension: str, need: int, largest: int, noun:
     """Compare a request with the largest node. `noun` describes the nodes that were compared."""
     requested = format_amount(dimension, need)
     available = format_amount(dimension, largest).split()[0]
+    if dimension in (GPU_MEMORY, GPU_SHARE):
+        if not largest:
+            return f"no {noun} has a GPU {'that this job can share' if job.spec.has_gpu_part else 'of a known size'}"
+        return f"the job requests {requested} on one GPU, and the largest suitable GPU of any {noun} has {available}"
     unit = {"cpu": "", "memory": " of memory"}.get(dimension, f" {dimension}")
     per_node = " per node" if job.spec.gang is not None else ""
     return f"the job requests {requested}{unit}{per_node}, and the largest {noun} has {available}"

@@ -63,6 +63,7 @@ class Job(JobRecords):
         stored = (former.queueing.after[position] for position in record.settled)
         settled = tuple(positions[dependency] for dependency in stored if dependency in positions)
         self.record = msgspec.structs.replace(record, settled=settled)
+        self.row_sizes = spec.row_sizes
         has_other_tasks = spec.indices() != self.indices or spec.has_layouts != former.has_layouts
         if has_other_tasks or spec.queueing.per_task != former.queueing.per_task:
             self.record = msgspec.structs.replace(self.record, released=())

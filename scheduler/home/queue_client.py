@@ -189,8 +189,8 @@ class QueueClient(Component):
         return other_specs(self._job_policy, job).get(partition)
 
     def _may_get_nodes(self, job: Job, spec: JobSpec, directive: PlaceTasks | PlaceGang) -> bool:
-        """Return whether an exclusive job's limits allow these nodes. The leader can know nodes before this home."""
-        if not job.spec.queueing.exclusive or self._settings.empty:
+        """Return whether a job's limits allow its grants on these nodes. The leader can know nodes earlier."""
+        if not job.spec.has_grants or self._settings.empty:
             return True
         oversized = self._job_policy.exclusive_demand(job.record.owner, spec).oversized_nodes
         return all(self._view.allocatable(node).cpu_milli and node not in oversized for node in directive.nodes)
@@ -382,6 +382,8 @@ class QueueClient(Component):
             queue_status = job.queue_status
             self._record_deferrals(job, fx.now)
             (job, spec), *alternatives = self._choices(job)
+            if spec.has_gpu_part or job.row_sizes is not None:  # A row or a retry can differ from the job.
+                job = self._with_demand(job, spec)
             demands = self._quotas.demands(job)
             options = tuple(self._option(fx, *alternative) for alternative in alternatives)
             for draws in (demands, *(option.draws for option in options)):
@@ -419,12 +421,17 @@ class QueueClient(Component):
             )
             fx.send(leader, item)
 
+    def _with_demand(self, job: Job, spec: JobSpec) -> Job:
+        """Return a read-only copy of a job with the demand of one of its choices."""
+        job = copy(job)
+        job.exclusive_demand = self._job_policy.exclusive_demand(job.record.owner, spec)
+        return job
+
     def _option(self, fx: Effects, job: Job, spec: JobSpec) -> PartitionOption:
         policy = self._job_policy
         owner = job.record.owner
-        demand = policy.exclusive_demand(owner, spec)
-        in_partition = copy(job)
-        in_partition.exclusive_demand = demand
+        in_partition = self._with_demand(job, spec)
+        demand = in_partition.exclusive_demand
         return PartitionOption(
             partition=_label(job, spec),
             priority=policy.priority(spec),

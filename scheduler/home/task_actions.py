@@ -305,7 +305,7 @@ class TaskActions(Component):
         if record.attempt > FIRST_ATTEMPT:
             eligible_unix_s = record.eligible_unix_s
         grant = None
-        if job.spec.has_grants and (size := self._view.allocatable(record.node)) != NOTHING:
+        if job.starting_spec.has_grants and (size := self._view.allocatable(record.node)) != NOTHING:
             spec = with_terms(job.starting_spec, terms)
             grant = grant_on(task_spec(spec, index), task_request(spec, index, record.layout), size)
         return replace(record, terms=terms, grant=grant, eligible_unix_s=eligible_unix_s)

@@ -131,7 +131,7 @@ GENERAL = (
            fast=TEMPLATE, defines=True),
     Option("", "arguments", API_ONLY, "Arguments for the image's entrypoint, used instead of `argv`.",
            "They work as in `docker run`.", fast=TEMPLATE, defines=True),
-    Option("", "gpu", API_ONLY, "GPU memory: a part of one GPU, or the least size of whole GPUs."),
+    Option("", "gpu", API_ONLY, "GPU memory: a part of one GPU, or the least size of whole GPUs.", since=11),
     Option("", "limits", API_ONLY, "Additional limits, such as swap, CPU pinning, block I/O and rlimits.",
            "[Job options](job-options.md) describes the fields of this object and of the following ones.",
            fast=TEMPLATE),

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from scheduler.model.array_rows import columns_in
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
+from scheduler.model.gpus import ANY_USER, GpuNeed, part_of, with_gpu_need
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, with_prefix
+from scheduler.model.resources import Resources
 from scheduler.model.spec.rows import RowSize
 
 
@@ -22,6 +24,16 @@ def with_row_size(spec: JobSpec, size: RowSize) -> JobSpec:
     limit_s = spec.time_limit_s if size.time_limit_s is UNSET else size.time_limit_s
     spec = replace(spec, rows=None, row_sizes=None)
     return replace(spec, request=size.request, limit=size.limit, time_limit_s=limit_s, gpu=size.gpu)
+
+
+def gpu_need_of(spec: JobSpec, request: Resources) -> GpuNeed:
+    """Return the GPU memory of the rows from which an attempt's request derives."""
+    if spec.row_sizes is None:
+        return spec.gpu
+    part = part_of(request)
+    needs = dict.fromkeys(size.gpu for size in spec.row_sizes.sizes)
+    group = part.group if part else ANY_USER
+    return next((need for need in needs if with_gpu_need(request, need, group) == request), spec.gpu)
 
 
 def row_specs(spec: JobSpec) -> dict[int, JobSpec]:

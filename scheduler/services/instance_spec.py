@@ -113,7 +113,7 @@ def fits_in_place_of(spec: JobSpec, former: JobSpec | None) -> bool:
     return (
         former is not None
         and all(amount <= former.request.get(dimension) for dimension, amount in spec.request.items())
-        and (spec.constraints, spec.queueing) == (former.constraints, former.queueing)
+        and (spec.constraints, spec.queueing, spec.gpu) == (former.constraints, former.queueing, former.gpu)
     )
 
 
@@ -154,7 +154,7 @@ def must_wait_for(unplaced: Job, spec: JobSpec, view: ClusterView, now: float, *
         return True
     if is_replacement or now - unplaced.since_s > QUEUE_WAIT_S:
         return False
-    return bool(view.best(spec.request, requirements(unplaced.spec), unplaced.id, count=1))
+    return bool(view.best(unplaced.spec.request, requirements(unplaced.spec), unplaced.id, count=1))
 
 
 def shared_node_warnings(service: Service, nodes: Sequence[str], view: ClusterView) -> tuple[WarningText, ...]:

@@ -24,6 +24,7 @@ from scheduler.model.service import Service
 from scheduler.placement.fit import fits
 from scheduler.services.definitions import Definitions
 from scheduler.services.instance_spec import NODE, instance_spec, spread_over
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.job_policy import OWNER_SUSPENDED, PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
@@ -165,7 +166,7 @@ class InstanceMoves(Component):
         if spec is None or not is_settled or len(active) != service.replicas:
             return UNSETTLED
         target = self._view.get(move.request.target)
-        if target is None or not fits(spec.request, target.free):
+        if target is None or not fits(with_gpu_request(self._settings, service.owner, spec).request, target.free):
             return f"{move.request.target} no longer has the capacity"
         return ""
 

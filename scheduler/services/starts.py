@@ -26,6 +26,7 @@ from scheduler.services.progress import (
     ServiceProgress,
     conflicting_versions,
 )
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.job_policy import PRIORITY_MAX
 from scheduler.settings.shared import Component, Shared
 from scheduler.sites.site_state import HomeJobs
@@ -41,7 +42,8 @@ class InstanceStarter(Component):
         self._jobs = jobs
 
     def as_placed(self, owner: str, spec: JobSpec) -> JobSpec:
-        """Return the spec with the constraints that its partition and its volumes add to an instance."""
+        """Return the spec with the request and the constraints that an instance gets when it is submitted."""
+        spec = with_gpu_request(self._settings, owner, spec)
         constraints = (*spec.constraints, *self._job_policy.partition_constraints(spec))
         return self._job_policy.pin_to_volumes(owner, replace(spec, constraints=constraints))
 
@@ -109,7 +111,7 @@ class InstanceStarter(Component):
         """Return a soft constraint that keeps an instance with a writable volume on one node, preferably its
         predecessor's.
         """
-        spec = instance_spec(service, service.version, constraints)
+        spec = with_gpu_request(self._settings, service.owner, instance_spec(service, service.version, constraints))
         required = with_memory_need(spec, [TaskRecord()], requirements(spec))
         if vacated_nodes:
             nodes = [vacated_nodes.pop(0)]

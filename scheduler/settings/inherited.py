@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from scheduler.model.attempt_terms import AttemptTerms
 from scheduler.model.job import Constraint, JobSpec, format_constraint
+from scheduler.model.row_sizes import gpu_need_of
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import Inherited
 from scheduler.settings.store import ClusterSettings
@@ -49,6 +50,7 @@ def with_terms(spec: JobSpec, terms: AttemptTerms | None) -> JobSpec:
     return replace(
         spec,
         request=element.request,
+        gpu=gpu_need_of(spec, element.request),
         limit=element.limit,
         time_limit_s=element.time_limit_s,
         security=replace(spec.security, sandbox=element.sandbox),

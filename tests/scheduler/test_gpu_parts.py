@@ -10,9 +10,11 @@ from scheduler.model.events import CancelJob
 from scheduler.model.gpus import Gpu, GpuNeed
 from scheduler.model.job import ArrayRange, JobSpec
 from scheduler.model.resources import Resources
+from scheduler.model.row_sizes import joined
 from scheduler.model.settings import Partition, Preemption, PreemptMode, Qos, Ranking, User
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
+from scheduler.model.spec.rows import Rows, RowSizes
 from scheduler.model.task import Allocation
 from scheduler.model.validate import validate
 from sim.faults.gpus import SHARING
@@ -114,6 +116,10 @@ def test_waiting_jobs_have_true_reasons() -> None:
     assert "(requested 50%, at most 25% free)" in fraction
     assert "never" not in part + whole + fraction
     assert "could never fit" in oversized
+    explanation = cluster.agent("n1").explain(jobs[-1], cluster.world.kernel.now)
+    assert (
+        explanation.unschedulable == "the job requests 81G on one GPU, and the largest suitable GPU of any node has 80G"
+    )
 
 
 @pytest.mark.parametrize("gpu", [Gpu(""), replace(LARGE, is_shareable=False), SLICE])
@@ -121,7 +127,8 @@ def test_gpu_gives_no_parts(gpu: Gpu) -> None:
     cluster = cluster_of((gpu,))
     parts = [cluster.submit("n1", spec) for spec in (job(1), job(milli=1))]
     assert not running(cluster)
-    assert all("could never fit" in reason(cluster, part) for part in parts)
+    reasons = {cluster.agent("n1").explain(part, cluster.world.kernel.now).unschedulable for part in parts}
+    assert reasons == {"no node has a GPU that this job can share"}
 
 
 def test_slice_is_given_only_on_request() -> None:
@@ -229,6 +236,33 @@ def test_quota_counts_fractions(spec: JobSpec, limit: int, count: int) -> None:
     assert len(running(cluster)) == count
     if not limit:
         assert "requests 0.25 of gpu" in reason(cluster, jobs[0])
+
+
+def sweep(*sizes: JobSpec) -> JobSpec:
+    array = ArrayRange(1, len(sizes))
+    rows = Rows(("n",), tuple((str(row),) for row in range(len(sizes))))
+    table = replace(sizes[0], rows=rows, row_sizes=RowSizes(numbers=bytes(range(len(sizes)))))
+    return joined(table, {row: replace(size, array=array) for row, size in enumerate(sizes, 1)})
+
+
+@pytest.mark.parametrize("first", [job(), job(8)])
+def test_each_row_counts_with_its_own_part(first: JobSpec) -> None:
+    cluster = cluster_of((), (LARGE, LARGE, LARGE))
+    set_setting(cluster, "user/user", User(resources_max={"gpu": 1}))
+    cluster.run(15)
+    cluster.submit("n1", sweep(first, job(20), job(40), job(60)))
+    assert [task.gpu_part_bytes // GIB for _, task in running(cluster)] == [first.gpu.memory_bytes // GIB, 20, 40]
+
+
+def test_waiting_rows_follow_their_partition() -> None:
+    cluster = cluster_of((LARGE,))
+    set_setting(cluster, f"partition/{SHARING}", Partition())
+    cluster.submit("n1", job(8, partition=SHARING), owner="ana")
+    rows = cluster.submit("n1", sweep(job(8, partition=SHARING), job(16, partition=SHARING)), owner="ben")
+    set_setting(cluster, f"partition/{SHARING}", Partition(share_gpus=True))
+    cancel(cluster, rows - 1000)
+    cluster.submit("n1", job(8, partition=SHARING), owner="ana")
+    assert len(running(cluster)) == 3
 
 
 def test_parts_and_whole_gpus_share_a_quota() -> None:

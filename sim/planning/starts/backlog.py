@@ -9,6 +9,7 @@ from typing import NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobKind, JobSpec, OnLost
 from scheduler.model.resources import NOTHING, WHOLE_NODE, Resources
 from scheduler.model.spec.placement import Placement
@@ -176,7 +177,7 @@ def _unlisted_load(state: ClusterState, jobs: Sequence[ActiveJob]) -> Iterator[A
         rest = report.committed - known
         if rest.cpu_milli <= 0 or known.get(WHOLE_NODE):
             continue
-        extra = tuple((name, count) for name, count in rest.extra if count > 0 and name != WHOLE_NODE)
+        extra = tuple((name, count) for name, count in without_internal(rest).extra if count > 0 and name != WHOLE_NODE)
         amount = Resources(rest.cpu_milli, max(0, rest.memory_bytes), extra)
         limit_s = max(1.0, (report.ends[-1].at_ms - report.clock_ms) / 1000) if report.ends else None
         kind = JobKind.BATCH if report.ends else JobKind.SERVICE

@@ -3,10 +3,11 @@
 from dataclasses import replace
 from typing import Any
 
+import msgspec
 import pytest
 
 from scheduler.core import retransmit
-from scheduler.core.records import ALLOCATIONS, JOBS, TASKS
+from scheduler.core.records import ALLOCATIONS, JOBS, TASKS, AllocationRecord
 from scheduler.executor import admission, executor, freezing
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.orphans import Orphans
@@ -16,12 +17,15 @@ from scheduler.home.lifecycle import LIVE, Transition, phase_of
 from scheduler.home.node_losses import NodeLosses
 from scheduler.home.node_responses import NodeResponses
 from scheduler.home.restart_policy import RestartPolicy
+from scheduler.model import gpu_table
+from scheduler.model.gpus import with_gpu_need
 from scheduler.model.messages import EndedAck
 from scheduler.model.task import TaskRecord
 from scheduler.model.timeline import StartEvidence
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.queue import leader
 from scheduler.schedules.controller import ScheduleController
+from scheduler.settings import gpu_sharing
 from scheduler.settings.job_policy import JobPolicy
 from sim.faults import disk
 from sim.faults.drawn_plan import draw_plan
@@ -55,6 +59,27 @@ def _world(seed: int, features: FaultKinds) -> WorldResult:
 def test_detects_node_that_skips_capacity_check(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(admission, "shortage", noop)
     assert is_violated("nodes never exceed their capacity")
+
+
+GPU_FAULTS = FaultKinds(gpus=True, agent_crashes=True, arrays=True)
+
+
+def test_detects_node_that_forgets_its_gpus_in_a_restart(monkeypatch: pytest.MonkeyPatch) -> None:
+    def write(self: LocalAllocation, fx: Any) -> None:
+        self.rows.put(fx, AllocationRecord(msgspec.structs.replace(self.allocation, gpus=()), self.result))
+
+    monkeypatch.setattr(LocalAllocation, "write", write)
+    assert is_violated("no GPU is overallocated", GPU_FAULTS)
+
+
+def test_detects_part_that_exceeds_its_gpu(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_table, "needed_mib", lambda _need, size_mib: size_mib * 2 // 3)
+    assert is_violated("no GPU is overallocated", GPU_FAULTS)
+
+
+def test_detects_gpu_that_users_share_without_permission(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(gpu_sharing, "with_gpu_need", lambda request, need, _group: with_gpu_need(request, need))
+    assert is_violated("no GPU is overallocated", GPU_FAULTS)
 
 
 def test_detects_home_that_accepts_results_of_outdated_attempts(monkeypatch: pytest.MonkeyPatch) -> None:
