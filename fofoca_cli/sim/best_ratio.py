@@ -12,10 +12,10 @@ from fofoca_cli.sim.period import period_options
 from fofoca_cli.sim.progress import check_writable
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.compare_sides import load_sides
+lazy from node.base.notation.host_lists import compress_hosts
 lazy from sim.planning.compare import ClusterComparison
 lazy from sim.planning.compare_report import Advice, Table
-lazy from sim.planning.ratio_advice import choose_ratios, describe_advice
-lazy from sim.planning.verdict import verdict_of
+lazy from sim.planning.ratio_advice import advise_ratios, choose_ratios
 lazy from sim.replay.overcommit import NO_OVERCOMMIT, Ratios
 lazy from sim.results.lost_work import cpu_use
 lazy from sim.results.measures import format_wait
@@ -70,7 +70,7 @@ def overcommit(
         raise CommandError(f"No job can run on {files.cluster}. Specify the cluster on which the jobs ran.")
     trials = {pair: comparison.relative_to(plain) for pair, comparison in zip(ratios, comparisons, strict=True)}
     best, objections = choose_ratios(trials)
-    verdict = verdict_of(trials[best])._replace(finish=(), groups=(), answer=describe_advice(trials, best, objections))
+    verdict, pools = advise_ratios(trials, best, compress_hosts)
     remarks = {**objections, best: "safe" if best == ratios[0] and cpu_use(source.workload) is None else "recommended"}
     clauses = [trial.future.overcommit_assumption for trial in trials.values()]
     if plain.past.overcommits:
@@ -82,6 +82,10 @@ def overcommit(
     document = {
         "answer": verdict.text,
         "recommended": None if verdict.is_blocked else rows[best],
+        "partitions": [
+            {"names": names, "nodes": nodes, **dict(zip(Ratios._fields, pair or (None, None), strict=True))}
+            for names, nodes, pair in pools
+        ],
         "ratios": list(rows.values()),
         "pessimistic": worst and _row(best, worst, remark=""),
         "validation": plain.validation.document(),

@@ -23,7 +23,7 @@ from sim.replay.contention import changes_ratios
 from sim.replay.engines import AGENT_SIMULATION, FAST_QUEUE, FOFOCA_QUEUE, PLANNER, Engine, fastest_engine
 from sim.replay.fast_queue import JobCache
 from sim.replay.job_resolver import NOT_REQUEUED
-from sim.replay.jobs import Schedule, rare_garbage_collection
+from sim.replay.jobs import Schedule, StartTimes, rare_garbage_collection
 from sim.replay.outages import downtime_s
 from sim.replay.sleeping import IdleTime
 from sim.replay.workload import Workload
@@ -136,6 +136,7 @@ class Replay(NamedTuple):
     """The waits of the jobs that the history lacks, with None for a job that does not run."""
     added_lost: Mapping[int, str]
     """The jobs of a second history that do not run, by their index in the scenario. Growth only copies known jobs."""
+    evicted: Mapping[int, int] = {}
 
     @property
     def mean_wait_s(self) -> float:
@@ -455,7 +456,10 @@ def replay_of(scenario: Scenario, schedule: Schedule, history: Workload, order: 
     utilisation = _utilisation(scenario, schedule)
     costs = costs_of(schedule)
     idle = schedule.idle_time
-    return Replay(waits_s, not_run, preempted, utilisation, finishes_s, costs, idle, lost, added_waits_s, added_lost)
+    replay = Replay(waits_s, not_run, preempted, utilisation, finishes_s, costs, idle, lost, added_waits_s, added_lost)
+    evictions = schedule.starts_s.evicted.items() if isinstance(schedule.starts_s, StartTimes) else ()
+    evicted = ((originals[order[index] if order else index], count) for index, count in evictions)
+    return replay._replace(evicted={job: count for job, count in evicted if job is not None})
 
 
 def _utilisation(scenario: Scenario, schedule: Schedule) -> dict[str, float]:

@@ -62,6 +62,27 @@ def covered_s(work: Workload) -> float:
     return min(span_s + pause_s, (span_s // DAY_S + 1) * DAY_S)
 
 
+def independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
+    """Group the jobs, with their hosts, so that different groups share no host."""
+    work = scenario.source.workload
+    if scenario.cluster is None or not work.details:
+        return [(list(range(len(work))), {Host("pool", scenario.processors)})]
+    shapes = scenario.queue().shapes
+    by_partition: dict[str, list[int]] = {}
+    for job, details in enumerate(work.details):
+        by_partition.setdefault(details.partition, []).append(job)
+    groups: list[tuple[list[int], set[Host]]] = []
+    for partition, jobs in by_partition.items():
+        hosts = set(shapes.hosts_in(partition))
+        overlapping = [(group_jobs, group_hosts) for group_jobs, group_hosts in groups if group_hosts & hosts]
+        for group_jobs, group_hosts in overlapping:
+            groups.remove((group_jobs, group_hosts))
+            jobs.extend(group_jobs)
+            hosts |= group_hosts
+        groups.append((jobs, hosts))
+    return groups
+
+
 class Demand:
     """The resource time that jobs request, by partition and account. Jobs that `scenario` rejects do not count.
 

@@ -6,18 +6,22 @@ from math import inf
 from operator import attrgetter
 from typing import Any, NamedTuple
 
+from msgspec.structs import replace
+
 from scheduler.model.formatting import pluralize
+from scheduler.model.settings import Partition
 from sim.errors import SimulationError
 from sim.planning.compare import HARMS, Change, ClusterComparison
-from sim.planning.loads import Demand
-from sim.planning.scenario import Scenario
+from sim.planning.loads import Demand, independent_groups
+from sim.planning.scenario import Scenario, partition_members
 from sim.replay.contention import changes_ratios
 from sim.replay.engines import FOFOCA_QUEUE, PLANNER
+from sim.replay.job_shapes import Host
 from sim.replay.workload import PartialUsage, Workload
 from sim.results.groups import ALL_JOBS, Group, groups_of
 from sim.results.lost_work import EXPORT_USAGE, HARM_MAX, OVER_LIMIT, LostWork, work_share
 from sim.results.measures import format_wait, mean
-from sim.results.validation import NOT_RUN_GOOD_MAX, ROUGH_FACTOR, UNRELIABLE, Validation
+from sim.results.validation import NOT_RUN_GOOD_MAX, NOT_VALIDATED, ROUGH_FACTOR, UNRELIABLE, Validation
 
 ANSWERED = "answered"
 REJECTED = "rejected"
@@ -134,7 +138,7 @@ class Verdict(NamedTuple):
 
 def verdict_of(comparison: ClusterComparison) -> Verdict:
     gaps = comparison.not_simulated
-    doubts = ignored_demand(comparison.past, comparison.before.not_run) or validation_doubts(comparison.validation)
+    doubts = ignored_demand(comparison.past, comparison.before.not_run) or validation_doubts(_in_question(comparison))
     if gaps and comparison.before == comparison.after:
         return Verdict([*doubts, *gap_doubts(gaps, "The effect is unknown")])
     lost = comparison.lost
@@ -205,6 +209,48 @@ def omitted_jobs(work: Workload, not_run: Mapping[int, str], remedy: str) -> lis
     return []
 
 
+def _in_question(comparison: ClusterComparison) -> Validation:
+    """Return the validation without the partitions whose nodes, jobs and rules are the same on both sides."""
+    validation = comparison.validation
+    if validation.verdict != UNRELIABLE:
+        return validation
+    past, future = (
+        {_pool_key(side, *pool): pool[0] for pool in independent_groups(side)}
+        for side in (comparison.past, comparison.future)
+    )
+    same = {comparison.workload.details_of(job).partition for key in past.keys() & future for job in past[key]}
+    changed = {name: part for name, part in validation.partitions if name not in same}
+    if not (same and changed):
+        return validation
+    groups = [pair for pair in validation.groups if pair[0].partition in changed]
+    return NOT_VALIDATED._replace(groups=(*groups, *((Group(name), part) for name, part in changed.items())))
+
+
+def _pool_key(side: Scenario, jobs: Sequence[int], hosts: set[Host]) -> str:
+    work = side.source.workload.select(sorted(jobs))
+    rules = [
+        (name, replace(rule, constraints=()) if isinstance(rule, Partition) else rule) for name, rule in side.settings
+    ]
+    members = {
+        name: nodes
+        for name, nodes in partition_members(side).items()
+        if name in {job.partition for job in work.details}
+    }
+    return repr(
+        (
+            sorted(hosts),
+            members,
+            work.needs,
+            work.run_s,
+            work.details,
+            sorted(rules),
+            side.config,
+            side.outages,
+            side.queue_policy,
+        )
+    )
+
+
 def validation_doubts(validation: Validation) -> list[Doubt]:
     """Return a doubt if the replay does not reproduce the recorded waits of all jobs, or those of one group."""
     for group, part in [*validation.groups, (ALL_JOBS, validation)]:
@@ -217,23 +263,33 @@ def validation_doubts(validation: Validation) -> list[Doubt]:
     return []
 
 
+def finish_changes(trial: ClusterComparison) -> dict[Group, Change]:
+    """Return the mean time to finish of each group in the first run, or that of all jobs if they are alike."""
+    common = trial.before.finishes_s.keys() & trial.after.finishes_s.keys()
+    groups = {group: own for group, jobs in groups_of(trial.workload).items() if (own := common.intersection(jobs))}
+    changes = {}
+    for group, jobs in (groups or {ALL_JOBS: common}).items():
+        before_s, after_s = (mean([run.finishes_s[job] for job in jobs]) for run in trial.pairs[0])
+        changes[group] = Change(before_s, after_s, GAIN_MIN * before_s)
+    return changes
+
+
 def harm_of(trial: ClusterComparison) -> str:
-    """Return the harm that rules out an overcommit ratio however fast it is, or ""."""
-    before = trial.before.costs
-    after = trial.after.costs
+    """Return the harm that rules out an overcommit ratio however much other jobs gain, or ""."""
     if trial.lost.is_material:
         return "jobs exceed their time limits" if trial.lost.reason == OVER_LIMIT else "more jobs fail"
     core_s = sum(map(trial.workload.core_s, trial.before.waits_s))
-    return "evictions lose work" if after.lost_core_s - before.lost_core_s > HARM_MAX * core_s else ""
+    if trial.after.costs.lost_core_s - trial.before.costs.lost_core_s > HARM_MAX * core_s:
+        return "evictions lose work"
+    sizes = {(len(side.source.workload), len(side.hosts)) for side in (trial.past, trial.future)}
+    for group, change in finish_changes(trial).items() if len(sizes) == 1 else ():  # Growth would delay them too.
+        if change.difference > change.noise:
+            return f"jobs finish later{_scope(group)}"
+    return ""
 
 
 def pessimistic_harm_of(trial: ClusterComparison) -> str:
-    """Return the harm of a new ratio in the pessimistic replay, or ""."""
-    worst = trial.pessimistic
-    if worst is None:
-        return ""
-    finish = worst.figures["mean_finish_s"]
-    harm = harm_of(worst) or ("jobs finish later" if finish.after > (1 + GAIN_MIN) * finish.before else "")
+    harm = harm_of(trial.pessimistic) if trial.pessimistic else ""
     return harm and f"{harm} in the pessimistic replay"
 
 

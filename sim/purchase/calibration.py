@@ -15,9 +15,9 @@ from math import inf, sqrt
 from random import Random
 from typing import NamedTuple
 
+from sim.planning.loads import independent_groups
 from sim.planning.scenario import Scenario
 from sim.planning.sweep import parallel_map
-from sim.replay.job_shapes import Host
 from sim.replay.workload import Workload
 from sim.results.validation import NEGLIGIBLE_S, Validation, compare_waits
 
@@ -188,27 +188,6 @@ def recorded_delays(scenario: Scenario) -> list[float]:
         for job, start_s in starts.items():
             delays_s[job] = start_s - free_since[job] if start_s - free_since[job] > DELAY_MIN_S else 0.0
     return delays_s
-
-
-def independent_groups(scenario: Scenario) -> list[tuple[list[int], set[Host]]]:
-    """Group the jobs, with their hosts, so that different groups share no host."""
-    work = scenario.source.workload
-    if scenario.cluster is None or not work.details:
-        return [(list(range(len(work))), {Host("pool", scenario.processors)})]
-    shapes = scenario.queue().shapes
-    by_partition: dict[str, list[int]] = {}
-    for job, details in enumerate(work.details):
-        by_partition.setdefault(details.partition, []).append(job)
-    groups: list[tuple[list[int], set[Host]]] = []
-    for partition, jobs in by_partition.items():
-        hosts = set(shapes.hosts_in(partition))
-        overlapping = [(group_jobs, group_hosts) for group_jobs, group_hosts in groups if group_hosts & hosts]
-        for group_jobs, group_hosts in overlapping:
-            groups.remove((group_jobs, group_hosts))
-            jobs.extend(group_jobs)
-            hosts |= group_hosts
-        groups.append((jobs, hosts))
-    return groups
 
 
 def _last_shortages(

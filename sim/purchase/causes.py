@@ -1,4 +1,4 @@
-"""Attribute waiting time to its causes, and define the changes that could replace a purchase.
+"""Attribute waiting time to its causes.
 
 In a replay, the share of limits is the waiting time that disappears without limits. The remaining time is sampled at
 evenly spaced points, and each sample is classified by the free resources of the job's partition at that time.
@@ -14,20 +14,14 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from scheduler.model.config import SchedulerConfig
 from scheduler.model.resources import Resources
-from scheduler.model.settings import AnySetting, Licence, Partition, Reservation
+from scheduler.model.settings import AnySetting, Licence, Reservation
 from scheduler.placement.fit import fits
-from sim.planning.cluster import Cluster, with_ratios
-from sim.planning.compare import compare_once
-from sim.planning.loads import CPU, GPUS, MEMORY, RESOURCES
-from sim.planning.ratio_advice import is_advisable
+from sim.planning.loads import CPU, GPUS, MEMORY, RESOURCES, independent_groups
 from sim.planning.scenario import Scenario
-from sim.purchase.calibration import independent_groups
 from sim.purchase.request import WaitTarget
 from sim.replay.job_shapes import GPU, Host
 from sim.replay.jobs import AGENTS, Schedule
-from sim.results.lost_work import cpu_use
 from sim.results.measures import mean
 from sim.results.validation import NEGLIGIBLE_S
 
@@ -37,7 +31,6 @@ FRAGMENTATION = "fragmentation"
 UNEXPLAINED = "unexplained"
 CAUSES = CPU, MEMORY, GPUS, LIMITS, RESERVATIONS, FRAGMENTATION, UNEXPLAINED
 SAMPLES = 500
-OVERCOMMIT = 1.25
 WHOLE_CLUSTER = 0.8
 """An owner who once used this share of the cores was limited by the cluster, and not by a rule."""
 
@@ -55,39 +48,6 @@ def without_limits(scenario: Scenario) -> Scenario:
 
     settings = [(name, unlimited(value)) for name, value in scenario.settings if not isinstance(value, Licence)]
     return scenario._replace(settings=settings)
-
-
-def free_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
-    """Yield the changes that need no new hardware and apply to this cluster, each with its description."""
-    unlimited = without_limits(scenario)
-    if unlimited.settings != list(scenario.settings):
-        yield "Remove the limits on users, accounts and licences", unlimited
-    partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
-    if len({partition.constraints for partition in partitions}) > 1:
-        unconstrained_settings = [
-            (name, replace(setting, constraints=()) if isinstance(setting, Partition) else setting)
-            for name, setting in scenario.settings
-        ]
-        yield "Let every partition use every node", scenario._replace(settings=unconstrained_settings)
-    work = scenario.source.workload
-    if work.estimate_s != work.run_s:
-        yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
-
-
-def safe_overcommit(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
-    """Yield the higher ratios that `fofoca sim overcommit` would recommend for the scenario's jobs."""
-    if cpu_use(scenario.source.workload) is None:
-        return
-    scenario = scenario._replace(policy=AGENTS, fast=None)
-    assert scenario.cluster is not None
-    plain = scenario.replay()
-    for label, resource in (("CPU", CPU), ("memory", MEMORY))[: 1 + scenario.source.knows_memory]:
-        factor = with_ratios(SchedulerConfig(), {resource: OVERCOMMIT})
-        ratio = getattr(scenario.config, f"{resource}_ratio_permille") / 1000 * OVERCOMMIT
-        nodes = Cluster(tuple(kind.overcommitted(factor) for kind in scenario.cluster.types))
-        changed = scenario._replace(cluster=nodes, config=with_ratios(scenario.config, {resource: ratio}))
-        if is_advisable(compare_once(scenario, changed, plain)):
-            yield f"Overcommit {label} by {OVERCOMMIT:g}", changed
 
 
 class Causes(NamedTuple):

@@ -14,7 +14,7 @@ from sim.purchase.offers import Offer
 from sim.purchase.request import WaitTarget
 from sim.replay.jobs import AGENTS
 from sim.replay.workload import Workload
-from sim.results.validation import NEGLIGIBLE_S, ROUGH_FACTOR, Validation
+from sim.results.validation import NEGLIGIBLE_S, NOT_VALIDATED, ROUGH_FACTOR, Validation
 
 UNEXPLAINED_MAX = 0.5
 UNKNOWN_JOBS_MAX = 1 / 3
@@ -196,7 +196,7 @@ def accuracy_doubts(
         for metric, *means_s in zip(metrics, recorded_s, replayed_s, strict=True)
         if max(means_s) > RELEVANT_SHARE * metric.target.bound
     ]
-    return validation_doubts(Validation(0, 0.0, 0.0, 0.0, 0.0, groups=tuple(reversed(groups))))
+    return validation_doubts(NOT_VALIDATED._replace(groups=tuple(reversed(groups))))
 
 
 def size_doubts(today: Scenario, bought: Iterable[Offer]) -> Iterator[Doubt]:

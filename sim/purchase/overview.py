@@ -41,13 +41,16 @@ def overview(plan: PurchasePlan) -> list[Table]:
     """Return the tables that follow the recommendation."""
     if plan.rules_out_change:
         return []
-    return [table for table in (_options(plan), _groups(plan), _recorded_waits(plan)) if table is not None]
+    waste = (Table(title, "", columns[1:], rows) for title, columns, rows in plan.waste.tables())
+    return [
+        table for table in (*waste, _options(plan), _alternatives(plan), _groups(plan), _recorded_waits(plan)) if table
+    ]
 
 
 def appendix_tables(plan: PurchasePlan) -> list[Table]:
     if plan.rules_out_change:
         return []
-    return [table for table in (_loads(plan), _alternatives(plan)) if table is not None]
+    return [table] if (table := _loads(plan)) else []
 
 
 def _loads(plan: PurchasePlan) -> Table | None:
@@ -69,17 +72,15 @@ def _loads(plan: PurchasePlan) -> Table | None:
 
 
 def _alternatives(plan: PurchasePlan) -> Table | None:
-    if not plan.alternatives or plan.verdict == CANNOT_TELL:
-        return None
-    columns = [metric.label for metric in plan.metrics]
-    rows = [[change, *map(format_wait, forecast.waits_s)] for change, forecast in plan.alternatives.items()]
-    text = "The waits are those of the history as a whole."
+    columns = _worst_labels(plan)
+    rows = [[alternative.change, *_worst(plan, alternative.forecast)] for alternative in plan.alternatives]
+    text = "The waits are those of the history as a whole, without a purchase."
     if plan.request.targets:
-        text += " A change suffices only if it reaches the confidence with the same margin as a purchase."
-        columns.append("suffices")
-        for row, forecast in zip(rows, plan.alternatives.values(), strict=True):
-            row.append("yes" if forecast.score.met else "no")
-    return Table("Alternatives to buying", text, columns, rows)
+        text += " With the nodes that are still to buy, a change has the same margin as the recommendation."
+        columns += ["still to buy", "cost"]
+        for row, (_, _, purchase, *_) in zip(rows, plan.alternatives, strict=True):
+            row += [describe_nodes(purchase), money(purchase.cost)] if purchase else ["no saving found", ""]
+    return Table("Alternatives to buying", text, columns, rows) if rows else None
 
 
 def describe_demand(demand: WeeklyDemand, months: int) -> str:

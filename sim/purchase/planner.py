@@ -10,9 +10,11 @@ from sim.planning.loads import BATCH, Demand, Load
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario, partition_members
 from sim.planning.verdict import Doubt, Verdict, ratio_objections, verdict_of
+from sim.planning.waste import waste_of
 from sim.purchase.advice import EVEN, LIKELY, SAFE, advise, chance_of, required_margin
+from sim.purchase.alternatives import find_alternatives
 from sim.purchase.backtest import COVERAGE
-from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, free_changes, safe_overcommit, without_limits
+from sim.purchase.causes import CAUSES, Attribution, Causes, Shortage, without_limits
 from sim.purchase.demand import service_loads, unknown_jobs
 from sim.purchase.doubts import confidence_doubts
 from sim.purchase.draws import can_replay
@@ -46,7 +48,7 @@ from sim.purchase.useful_offers import ample_cluster
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
 from sim.results.groups import groups_of
-from sim.results.lost_work import NO_LOSS, LostWork, cpu_use
+from sim.results.lost_work import NO_LOSS, LostWork
 from sim.results.measures import percentile
 
 ALL_MODELS_JOBS_MAX = 500
@@ -133,9 +135,10 @@ class _Planner(Study):
         options = {} if decision.is_blocked else self._options(chosen, choice.needed)
         by_month = self._months(self.expected)
         causes = self._causes(history)
-        alternatives: dict[str, Forecast] = {}
-        if choice.needed or choice.fleet != self.nothing:
-            alternatives = self._alternatives(history)
+        alternatives = []
+        if not decision.is_blocked and (choice.needed or choice.fleet != self.nothing):
+            margin = self._estimate and required_margin(self._estimate, self._table)
+            alternatives = find_alternatives(self, choice.needed or chosen, margin)
         plan = PurchasePlan(
             request=self.request,
             metrics=self.metrics,
@@ -174,7 +177,7 @@ class _Planner(Study):
             demands=self._demands(),
             decision=decision,
             lost=lost,
-            cpu_use=None if self.proposed.overcommits else cpu_use(source.workload),
+            waste=waste_of(self.recorded),
             shortage=None if self.is_declined else self._remaining_shortage(history, chosen),
         )
         plan = plan._replace(decision=conclude(plan))
@@ -305,7 +308,9 @@ class _Planner(Study):
         # The plan has its own validation, loads and waits, which start from the record and not from one replay.
         full = verdict_of(comparison)
         verdict = (
-            Verdict(finish=full.finish, caveats=full.caveats) if bought.overcommits or bought.slows_jobs else Verdict()
+            Verdict(finish=full.finish, caveats=full.caveats)
+            if bought.has_contention or bought.slows_jobs
+            else Verdict()
         )
         if (
             bought.overcommits
@@ -450,43 +455,14 @@ class _Planner(Study):
             parts = split(work, self.periods.edges_s)
         return Attribution(without_limits(scenario)).shortage(self.metrics, parts)
 
-    def _changed(self, trial: Trial, name: str, scenario: Scenario) -> Trial:
-        return trial._replace(name=f"{trial.name}, {name}", future=Future(scenario, (), self.future.growth))
-
     def _is_met_without_limits(self, history: Trial) -> bool:
         """Return whether the largest fleet that was tried would meet the targets if there were no limits."""
         bought, _ = self.forecaster.bought(self.future, max(self.forecaster.tried(history), key=sum))
         unlimited = without_limits(bought)
         if unlimited.settings == list(bought.settings):
             return False
-        trial = self._changed(history, "without limits", unlimited)
+        trial = history._replace(name="without limits", future=Future(unlimited, (), self.future.growth))
         return self.forecaster.get(trial, self.nothing).forecast.score.met
-
-    def _alternatives(self, history: Trial) -> dict[str, Forecast]:
-        """Forecast the changes that need no hardware. To suffice, a change needs the same margin as a purchase."""
-        scenario, unplaced = self.forecaster.bought(self.future, self.nothing)
-        if unplaced or not can_replay(scenario):
-            return {}
-        changes = list(free_changes(scenario))
-        if self.is_thorough:  # The fast queue cannot overcommit.
-            changes += safe_overcommit(scenario.with_workload(history.draws[0].work))
-        trials = {name: self._changed(history, name, changed) for name, changed in changes}
-        if not self.is_thorough:
-            # A change that leaves the cluster overloaded cannot suffice, and its long queue is slow to replay.
-            trials = {
-                name: trial for name, trial in trials.items() if not self.forecaster.exclusion(trial, self.nothing)
-            }
-        outlooks = self.forecaster.all((trial.first_draws(1), self.nothing) for trial in trials.values())
-        unchanged = self.forecaster.get(history.first_draws(1), self.nothing).forecast
-        margin = 0.0 if self._estimate is None else required_margin(self._estimate, self._table)
-        results = {}
-        for (name, trial), first in zip(trials.items(), outlooks, strict=True):
-            met = first.forecast.score.met and self.forecaster.get(trial, self.nothing).is_confident
-            if met and self._estimate is not None:
-                has_effect = first.forecast.score < unchanged.score
-                met = has_effect and self.forecaster.get(trial.with_more_demand(margin), self.nothing).is_confident
-            results[name] = first.forecast._replace(score=first.forecast.score._replace(met=met))
-        return results
 
     def _basis(self, fleet: Fleet) -> Basis:
         work = self.today.source.workload

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 
 from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
 from sim.planning.verdict import CANNOT_TELL, Doubt, Verdict
+from sim.planning.waste import Waste
 from sim.purchase.backtest import Backtest
 from sim.purchase.calibration import Calibration
 from sim.purchase.causes import FRAGMENTATION, LIMITS, RESERVATIONS, UNEXPLAINED, Shortage
@@ -37,6 +38,20 @@ class Purchase(NamedTuple):
     cost: float
     """The price plus the running costs."""
     forecast: Forecast
+
+
+class Alternative(NamedTuple):
+    """A change that could replace a purchase, or a part of it."""
+
+    change: str
+    forecast: Forecast
+    """The waits without any purchase. They count as meeting the targets only with the margin of a purchase."""
+    purchase: Purchase | None
+    """The nodes that are still needed, or None if no part of the recommendation was found to suffice."""
+    pessimistic: Forecast | None = None
+    """The waits with those nodes and the worst usage that the history allows, if jobs slow each other down."""
+    pessimistic_harm: str = ""
+    assumed: Sequence[str] = ()
 
 
 class Option(NamedTuple):
@@ -160,7 +175,7 @@ class PurchasePlan(NamedTuple):
     by_month: dict[int, Forecast]
     """Today's cluster in the months that were simulated. Month 0 is the end of the trace."""
     causes: dict[str, float]
-    alternatives: dict[str, Forecast]
+    alternatives: Sequence[Alternative]
     variations: tuple[int, int]
     """The number of further drawn periods in which the purchase meets the targets, and the number that were tried."""
     end_unix_s: float
@@ -168,6 +183,7 @@ class PurchasePlan(NamedTuple):
     warnings: list[str]
     assumptions: list[str]
     basis: Basis
+    waste: Waste
     limits_prevent_targets: bool = False
     """Whether no purchase meets the targets, but one would without the limits of users, accounts and licences."""
     confidence: Confidence = NOT_SAMPLED
@@ -201,8 +217,6 @@ class PurchasePlan(NamedTuple):
     decision: Verdict = Verdict()
     """The source of the headline, the verdict and the exit code."""
     lost: LostWork = NO_LOSS
-    cpu_use: float | None = None
-    """The share of their requested CPU time that jobs used, if it is known and the nodes are not overcommitted."""
     minimum: Option | None = None
     """The cheapest purchase that meets the targets on the history as a whole, without any margin."""
 
@@ -384,8 +398,16 @@ class PurchasePlan(NamedTuple):
             "causes_of": "recorded" if self.causes_are_recorded else "forecast",
             "main_cause": self.main_cause,
             "alternatives": [
-                {"change": name, **self._forecast(forecast)} for name, forecast in self.alternatives.items()
+                {
+                    "change": change,
+                    "assumed": assumed,
+                    **self._forecast(forecast),
+                    "purchase": purchase and self._purchase(purchase),
+                    "pessimistic": worst and {**self._forecast(worst), "harm": harm},
+                }
+                for change, forecast, purchase, worst, harm, assumed in self.alternatives
             ],
+            "waste": self.waste.document(),
             "frontier": [self._purchase(purchase) for purchase in self.frontier],
             "warnings": self.warnings,
             "assumed": self.assumptions,

@@ -98,6 +98,11 @@ class PurchaseSearch:
         """Return the cheapest purchase that meets the targets on the history as a whole."""
         return self._cheapest(self._search_for(trial, on_whole_history))
 
+    def trimmed(self, trial: Trial, fleet: Fleet) -> Fleet | None:
+        """Return the part of a fleet that reaches the confidence, or None if even the whole fleet does not."""
+        search = self._search_for(trial, lambda outlook: outlook.score._replace(met=outlook.is_confident))
+        return search.trim(fleet) if search.score(fleet).met else None
+
     def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
         """Return a small purchase that meets the targets in one period. The search begins with the candidates."""
         search = self._search(trial, lambda outlook: outlook.forecast.periods[period].score)

@@ -37,7 +37,6 @@ DECLINE_MAX = -0.9
 SHORT_HISTORY_S = 13 * 86_400.0
 """Two weeks of submissions span a little less than 14 days."""
 NOTABLE_SHARE = 0.05
-LOW_CPU_USE = 0.6
 UNLIKELY_TARGET_S = 300
 """A smaller target without a unit is probably meant in minutes, hours or days."""
 CAUSE_LABELS = {
@@ -139,7 +138,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
     decision = plan.decision
     if decision.doubts:
         headline = _finding(plan) or "Cannot tell whether a purchase would help."
-        return [headline, *decision.sentences, *_cautions(plan)]
+        return [headline, *decision.sentences, *plan.waste.sentences(), *_cautions(plan)]
     best = plan.recommendation
     request = plan.request
     lines = [decision.text]
@@ -152,7 +151,7 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"The cluster then has {plural(total, 'node')}.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
-    lines += _trend_cautions(plan)
+    lines += [*plan.waste.sentences(), *_alternatives(plan), *_trend_cautions(plan)]
     if best.add:
         lines += _busy_periods(plan)
     opening = "With the purchase and" if best.add else "With"
@@ -181,19 +180,8 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
                 "could be met. Raise the limits, and plan again."
             )
     lines += _shortage(plan)
-    lines += _free_changes(plan)
-    lines += _overcommit_hint(plan)
     lines += [f"Caution: {doubt.reason}" for doubt in plan.waived]
     return [*lines, *_cautions(plan)]
-
-
-def _overcommit_hint(plan: PurchasePlan) -> list[str]:
-    if not plan.recommendation.add or plan.cpu_use is None or plan.cpu_use >= LOW_CPU_USE:
-        return []
-    return [
-        f"Jobs used only {plan.cpu_use:.0%} of the CPU time that they requested. Before you buy, run "
-        "`fofoca sim overcommit`, and plan again with its ratio as --overcommit."
-    ]
 
 
 def _chance(plan: PurchasePlan) -> list[str]:
@@ -508,21 +496,23 @@ def _causes(plan: PurchasePlan) -> list[str]:
     return [f"These are shares of {waiting}.", *shares, *main]
 
 
-def _mean_wait(plan: PurchasePlan, forecast: Forecast) -> str:
-    """Return a clause with the mean wait, if the plan has no targets and therefore also minimises that."""
-    if plan.request.targets:
-        return ""
-    return f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
-
-
-def _free_changes(plan: PurchasePlan) -> list[str]:
-    """Describe the changes of policy that meet the targets or, without targets, are as good as the purchase."""
+def _alternatives(plan: PurchasePlan) -> list[str]:
+    """Describe the changes that make the purchase cheaper or, without targets, are as good as the purchase."""
     lines = []
-    for change, forecast in plan.alternatives.items():
-        if plan.request.targets:
-            is_sufficient = forecast.score.met
+    best = plan.needed or plan.recommendation
+    for change, forecast, purchase, worst, harm, assumed in plan.alternatives:
+        if forecast.score.met if plan.request.targets else forecast.score <= best.forecast.score:
+            mean_wait = "" if plan.has_goal else f" and the mean wait is {format_wait(forecast.score.mean_wait_s)}"
+            line = f"Without new hardware: {change}. Then {_waits(plan, forecast)}{mean_wait}."
+        elif purchase and purchase.cost < best.cost:
+            line = (
+                f"With fewer nodes: {change}, and buy {describe_nodes(purchase)} for {money(purchase.price)}. "
+                f"Then {_waits(plan, purchase.forecast)}."
+            )
         else:
-            is_sufficient = forecast.score <= plan.recommendation.forecast.score
-        if is_sufficient:
-            lines.append(f"Without new hardware: {change}. Then {_waits(plan, forecast)}{_mean_wait(plan, forecast)}.")
+            continue
+        if worst is not None:
+            line += f" In a pessimistic replay, {_waits(plan, worst)}{harm and f', and {harm}'}."
+        line += "".join(f" This assumes that {clause}." for clause in assumed)
+        lines.append(line.replace(" in the pessimistic replay", ""))
     return lines

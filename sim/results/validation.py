@@ -123,6 +123,9 @@ class Validation(NamedTuple):
         return [] if self.verdict == UNKNOWN else [f"validation: {self.verdict}. {self.describe()}", *groups]
 
 
+NOT_VALIDATED = Validation(0, 0.0, 0.0, 0.0, 0.0)
+
+
 def validate(schedule: Schedule, left_out: Mapping[str, int] | None = None) -> Validation:
     """Compare the waits of the jobs that have a recorded start. `left_out` counts the jobs that the reader skipped."""
     validation = compare_waits(schedule.workload, schedule.starts_s, is_complete=schedule.complete)

@@ -8,6 +8,7 @@ from click.testing import CliRunner
 
 from fofoca_cli.sim.best_ratio import overcommit
 from fofoca_cli.support.exit_codes import CommandError
+from sim.errors import SimulationError
 
 
 def advise(directory: Path, cpu_time: str, *options: str, memory: str = "4G", peak: str = "") -> str:
@@ -37,8 +38,9 @@ def test_idle_jobs_get_the_most_cautious_of_the_fastest_ratios(tmp_path: Path) -
     )
 
 
-def test_missing_measurements_are_in_the_headline(tmp_path: Path) -> None:
-    assert "the history has no CPU time" in advise(tmp_path, "").splitlines()[0]
+def test_missing_measurements_prevent_advice(tmp_path: Path) -> None:
+    with pytest.raises(SimulationError, match=r"Cannot tell .* lacks usage\. Export TotalCPU"):
+        advise(tmp_path, "")
 
 
 @pytest.mark.parametrize(("peak", "memory_ratio"), [("8G", 1.5), ("30G", 1)])

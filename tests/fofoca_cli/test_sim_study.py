@@ -244,16 +244,16 @@ def test_few_large_jobs_rule_out_a_ratio(fofoca: Fofoca) -> None:
 
 def test_overcommit_cannot_tell_without_usage(fofoca: Fofoca) -> None:
     rewrite_dump("|04:00:00", "|")
-    answer = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1")["answer"]
+    answer = document(fofoca, "overcommit dump slurm.conf --overcommit 2:1", code=2)["answer"]
     assert answer.startswith("Cannot tell")
     assert "TotalCPU" in answer
 
 
 def test_plan_points_to_overcommit_if_user_and_system_time_are_low(fofoca: Fofoca) -> None:
-    assert "sim overcommit" not in output(fofoca, PLAN)
+    assert "Overcommit CPU" not in output(fofoca, PLAN)
     rewrite_dump("|04:00:00", "|00:20:00|04:00.000")
     rewrite_dump("TotalCPU", "UserCPU|SystemCPU")
-    assert "only 10% of the CPU" in " ".join(output(fofoca, PLAN).split())
+    assert "Overcommit CPU by" in " ".join(output(fofoca, PLAN).split())
 
 
 def test_sleep_is_a_share_of_all_host_time(fofoca: Fofoca) -> None:

@@ -193,7 +193,7 @@ def test_report_does_not_overwrite_the_history(fofoca: Fofoca) -> None:
 def test_plan_offers_only_a_ratio_that_overcommit_recommends(fofoca: Fofoca, cpu: float, is_offered: bool) -> None:
     Path("slurm.conf").write_text("NodeName=n1 CPUs=16 RealMemory=64000\nPartitionName=batch Nodes=n1 Default=YES")
     write(bursts(5, cpu=cpu, limit_min=65))
-    assert ("Without new hardware: Overcommit CPU by 1.25" in text(fofoca, PLAN)) == is_offered
+    assert ("Without new hardware: Overcommit CPU by " in text(fofoca, PLAN)) == is_offered
     assert ("should use" in text(fofoca, "overcommit dump slurm.conf --overcommit 1.25:1")) == is_offered
 
 

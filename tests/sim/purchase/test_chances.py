@@ -155,10 +155,10 @@ def test_overcommit_is_not_offered_without_measured_usage():
 def test_free_change_without_effect_does_not_suffice_after_a_quiet_spell(monkeypatch):
     quiet = replace(TABLE, rows=[MarginRow(4, 100, (0.6, 0.9, 1.02, 1.3, 1.5), lull=3.0)])
     monkeypatch.setattr("sim.purchase.planner.load_table", lambda: quiet)
-    monkeypatch.setattr("sim.purchase.planner.free_changes", lambda scenario: [("Change nothing", scenario)])
+    monkeypatch.setattr("sim.purchase.alternatives._policy_changes", lambda scenario: [("Change nothing", scenario)])
     plan = sim.plan_purchase(site(), request(40, growth=0.01))
     assert plan.recommendation.add
-    assert not plan.alternatives["Change nothing"].score.met
+    assert not plan.alternatives[0].forecast.score.met
 
 
 def test_only_the_latest_26_weeks_count():

@@ -1,0 +1,143 @@
+"""Forecast the changes that could replace a purchase, and find the nodes that each would still need."""
+
+from collections.abc import Iterator
+
+from msgspec.structs import replace
+
+from scheduler.model.config import SchedulerConfig
+from scheduler.model.settings import Partition
+from sim.planning.cluster import Cluster, with_ratios
+from sim.planning.compare import ClusterComparison, compare_once
+from sim.planning.fleet_search import Fleet
+from sim.planning.loads import MEMORY, Demand
+from sim.planning.scenario import Scenario
+from sim.planning.thrift import with_shared_gpus, with_smaller_requests
+from sim.planning.verdict import harm_of, pessimistic_harm_of
+from sim.purchase.causes import without_limits
+from sim.purchase.draws import can_replay
+from sim.purchase.forecasts import Trial
+from sim.purchase.future import Future
+from sim.purchase.result import Alternative
+from sim.purchase.study import Study
+from sim.purchase.useful_offers import ample_cluster
+from sim.replay.jobs import AGENTS
+from sim.results.lost_work import cpu_use
+from sim.text_files import Findings
+
+CAUTIOUS = 1.25
+BOLD = 2
+"""The factors by which the overcommit ratios rise."""
+
+
+def find_alternatives(study: Study, fleet: Fleet, margin: float | None) -> list[Alternative]:
+    """Return the alternatives to buying `fleet`. To suffice, a change needs the same margin as a purchase, if any."""
+    scenario, unplaced = study.forecaster.bought(study.future, study.nothing)
+    if unplaced or not can_replay(scenario):
+        return []
+    history = study.trial
+    trials = {
+        name: history._replace(name=f"{history.name}, {name}", future=Future(changed, (), study.future.growth))
+        for name, changed in _policy_changes(scenario)
+    }
+    if not study.is_thorough:
+        # A change that leaves the cluster overloaded cannot suffice, and its long queue is slow to replay.
+        trials = {name: trial for name, trial in trials.items() if not study.forecaster.exclusion(trial, study.nothing)}
+    study.forecaster.all((trial.first_draws(1), study.nothing) for trial in trials.values())
+    policies = [_forecast(study, name, trial, study.nothing, margin) for name, trial in trials.items()]
+    # The fast queue cannot simulate jobs that slow each other down.
+    savings = [
+        next(filter(None, (_saving(study, *change, fleet, margin) for change in variants)), None)
+        for variants in (_savings(study.future.scenario) if study.is_thorough else ())
+    ]
+    return [*filter(None, savings), *policies]
+
+
+def _policy_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
+    unlimited = without_limits(scenario)
+    if unlimited.settings != list(scenario.settings):
+        yield "Remove the limits on users, accounts and licences", unlimited
+    partitions = [value for _, value in scenario.settings if isinstance(value, Partition)]
+    if len({partition.constraints for partition in partitions}) > 1:
+        settings = [
+            (name, replace(setting, constraints=()) if isinstance(setting, Partition) else setting)
+            for name, setting in scenario.settings
+        ]
+        yield "Let every partition use every node", scenario._replace(settings=settings)
+    work = scenario.source.workload
+    if work.estimate_s != work.run_s:
+        yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
+
+
+def _savings(scenario: Scenario) -> Iterator[list[tuple[str, Scenario]]]:
+    """Yield the variants of each change that puts idle allocations to use, starting with the boldest one."""
+    for name, change in ("Share GPUs", with_shared_gpus), ("Have users request what they use", with_smaller_requests):
+        own = scenario._replace(source=scenario.source._replace(bad=Findings(name)))  # It collects the assumptions.
+        if (changed := change(own)) is not own:
+            yield [(name, changed)]
+    if (use := cpu_use(scenario.source.workload)) is not None:
+        yield [_overcommit(scenario, "CPU", factor) for factor in (BOLD, CAUTIOUS) if factor * use < 1]
+        if scenario.source.knows_memory:
+            yield [_overcommit(scenario, MEMORY, CAUTIOUS)]
+
+
+def _overcommit(scenario: Scenario, label: str, factor: float) -> tuple[str, Scenario]:
+    assert scenario.cluster is not None
+    resource = label.lower()
+    larger = with_ratios(SchedulerConfig(), {resource: factor})
+    nodes = Cluster(tuple(kind.overcommitted(larger) for kind in scenario.cluster.types))
+    ratio = getattr(scenario.config, f"{resource}_ratio_permille") / 1000 * factor
+    config = with_ratios(scenario.config, {resource: ratio})
+    return f"Overcommit {label} by {factor:g}", scenario._replace(
+        cluster=nodes, config=config, policy=AGENTS, fast=None
+    )
+
+
+def _saving(study: Study, name: str, changed: Scenario, fleet: Fleet, margin: float | None) -> Alternative | None:
+    """Return the forecast and the pessimistic case of a change to the jobs or nodes, unless the change does harm."""
+    forecaster = study.forecaster
+
+    def trial_of(label: str, scenario: Scenario) -> Trial:
+        demand = Demand(ample_cluster(scenario, study.expansion), study.periods.edges_s[-1])
+        return study.draw(label, study.future._replace(scenario=scenario), study.method)._replace(demand=demand)
+
+    trial = trial_of(name, changed)
+    if not changed.has_contention:
+        return _forecast(study, name, trial, fleet, margin)
+
+    def comparison_on(nodes: Fleet) -> ClusterComparison:
+        sides = (
+            forecaster.bought(side.future, nodes)[0].with_workload(side.draws[0].work) for side in (study.trial, trial)
+        )
+        return compare_once(*sides)
+
+    comparison = comparison_on(study.nothing)
+    # Sharing is each user's choice, so its pessimistic case informs the reader. A ratio applies to all jobs.
+    if harm_of(comparison) or (changed.overcommits and pessimistic_harm_of(comparison)):
+        return None
+    alternative = _forecast(study, name, trial, fleet, margin)
+    if alternative.purchase is None:
+        return alternative
+    nodes = tuple(
+        max(0, alternative.purchase.add.get(offer.node.name, 0) - study.request.spare) for offer in study.request.offers
+    )
+    worst = trial_of(f"{name}, pessimistic", changed._replace(is_pessimistic=True)).first_draws(1)
+    harm = pessimistic_harm_of(comparison_on(nodes) if any(nodes) else comparison)
+    return alternative._replace(pessimistic=forecaster.get(worst, nodes).forecast, pessimistic_harm=harm)
+
+
+def _forecast(study: Study, name: str, trial: Trial, fleet: Fleet, margin: float | None) -> Alternative:
+    """Return the waits without a purchase, and the part of `fleet` that meets the targets together with the change."""
+    forecaster = study.forecaster
+    first = forecaster.get(trial.first_draws(1), study.nothing).forecast
+    has_effect = first.score < forecaster.get(study.trial.first_draws(1), study.nothing).forecast.score
+    strict = trial.with_more_demand(margin or 0.0)
+    needed = None
+    if has_effect or margin is None:  # Otherwise, only the different ways to add a margin would save nodes.
+        if first.score.met and all(forecaster.get(test, study.nothing).is_confident for test in (trial, strict)):
+            needed = study.nothing
+        elif has_effect and any(fleet) and study.request.targets:
+            needed = study.search.trimmed(strict, fleet)
+    forecast = first._replace(score=first.score._replace(met=needed == study.nothing))
+    findings = trial.future.scenario.source.bad
+    purchase = None if needed is None else study.purchase(trial, needed)
+    return Alternative(name, forecast, purchase, assumed=findings.assumed if findings.path == name else ())

@@ -1,0 +1,279 @@
+"""The worst partition or GPU model decides a verdict, however few jobs it has."""
+
+import json
+from collections.abc import Callable, Iterable
+from pathlib import Path
+from random import Random
+from typing import Any
+
+import pytest
+
+Fofoca = Callable[..., Any]
+BEGIN_S = 1_793_577_600
+HOUR_S = 3600
+DAY_S = 86_400
+HEADER = "JobIDRaw|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES|TotalCPU|TRESUsageInTot"
+NODES = "NodeName=c1 CPUs=32 RealMemory=256000\nNodeName=g1 CPUs=32 RealMemory=256000 Gres=gpu:4\n"
+PARTITIONS = "PartitionName=cpu Nodes=c1 Default=YES\nPartitionName=gpu Nodes=g1\n"
+OFFERS = "--node-type gpu:cpu=32,memory=256G,gpus=4,price=60 --node-type cpu:cpu=32,memory=256G,price=9"
+PLAN = f"plan dump --slurm-conf slurm.conf {OFFERS} --confidence 0"
+COMPARE = "compare dump slurm.conf --runs 2"
+
+
+@pytest.fixture(autouse=True)
+def _site(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    Path("slurm.conf").write_text(NODES + PARTITIONS)
+
+
+def job(
+    partition: str,
+    at_s: int,
+    wait_s: int | None,
+    run_s: int,
+    tres: str,
+    *,
+    core_s: float = 0,
+    usage: str = "",
+    limit: float = 2,
+) -> str:
+    start = "" if wait_s is None else BEGIN_S + at_s + wait_s
+    owner = f"{partition}_user|{partition}_lab|{partition}"
+    times = f"{BEGIN_S + at_s}|{start}|{run_s}|{round(limit * run_s / 60)}"
+    return f"{owner}|{times}|{tres},mem=1G,node=1|{core_s or ''}|{usage}"
+
+
+def write(*parts: Iterable[str]) -> None:
+    rows = (row for part in parts for row in part)
+    Path("dump").write_text("\n".join([HEADER, *(f"{number}|{row}" for number, row in enumerate(rows, 1))]))
+
+
+def quiet_cpu_jobs(partition: str = "cpu") -> list[str]:
+    return [job(partition, at_s, 0, 1800, "cpu=16") for at_s in range(0, 3 * DAY_S, 1800)]
+
+
+def gpu_queue(partition: str = "gpu", count: int = 4, run_s: int = 8 * HOUR_S) -> list[str]:
+    """Return jobs that arrive together, and that run one after the other on the GPU node."""
+    return [job(partition, 0, rank * run_s, run_s, "cpu=1,gres/gpu=4") for rank in range(count)]
+
+
+def run(fofoca: Fofoca, command: str) -> tuple[int, Any]:
+    done = fofoca("sim", *command.split(), "--json")
+    assert done.out, done.err
+    return done.code, json.loads(done.out)
+
+
+# --- Targets
+
+
+def test_target_without_a_partition_holds_in_each_one(fofoca: Fofoca) -> None:
+    write(quiet_cpu_jobs(), gpu_queue())
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
+    assert (code, plan["recommendation"]["add"]) == (0, {"gpu": 3})
+    assert plan["today"]["waits"] == {"p95_wait_s": 0, "cpu:p95_wait_s": 0, "gpu:p95_wait_s": DAY_S}
+    assert run(fofoca, f"{PLAN} --target cpu:p95_wait<4h")[1]["verdict"] == "buy_nothing"
+    text = " ".join(fofoca("sim", *f"{PLAN} --target p95_wait<4h".split()).out.split())
+    assert "With today's load, the 95th percentile wait in partition gpu is 24 h." in text
+    assert "95th percentile wait in partition gpu 24 h 24 h 0 s" in text
+
+
+@pytest.mark.parametrize(("partition", "key"), [("", "gpu"), ("all", "all:gpu")])
+def test_gpu_jobs_are_a_group_without_a_partition_of_their_own(fofoca: Fofoca, partition: str, key: str) -> None:
+    Path("slurm.conf").write_text(f"{NODES}PartitionName=all Nodes=ALL Default=YES")
+    write(quiet_cpu_jobs(partition), gpu_queue(partition))
+    _, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
+    assert (plan["recommendation"]["add"], plan["today"]["waits"][f"{key}:p95_wait_s"]) == ({"gpu": 3}, DAY_S)
+
+
+@pytest.mark.parametrize(("count", "is_judged"), [(3, False), (20, True)])
+def test_few_short_jobs_decide_only_a_target_that_names_them(fofoca: Fofoca, count: int, is_judged: bool) -> None:
+    write(quiet_cpu_jobs() * 2, gpu_queue(count=count, run_s=600))
+    _, plan = run(fofoca, f"{PLAN} --target mean_wait<9m")
+    assert (plan["verdict"] == "buy") == is_judged
+    assert ("needs more jobs to hold separately for partition gpu" in str(plan["assumed"])) != is_judged
+    assert run(fofoca, f"{PLAN} --target gpu:mean_wait<9m")[1]["verdict"] == "buy"
+
+
+# --- Load, lost work and validation
+
+
+def test_load_is_that_of_each_gpu_model(fofoca: Fofoca) -> None:
+    nodes = "NodeName=h1 CPUs=32 Gres=gpu:h100:2\nNodeName=v1 CPUs=32 Gres=gpu:v100:8\n"
+    Path("slurm.conf").write_text(f"{nodes}PartitionName=gpu Nodes=ALL Default=YES")
+    write(job("gpu", at_s, 0, 4 * HOUR_S, "cpu=1,gres/gpu=1,gres/gpu:h100=1") for at_s in range(0, 3 * DAY_S, 8000))
+    assert "jobs need 13" in (headline := run(fofoca, f"{COMPARE} --growth 50%")[1]["headline"])
+    assert "% of the h100 GPUs of partition gpu" in headline
+    loads = run(fofoca, f"{PLAN} --target p95_wait<1h")[1]["load"]
+    assert {load["model"]: round(load["today"], 1) for load in loads if load["resource"] == "gpus"} == {
+        "": 0.2,
+        "h100": 0.9,
+    }
+
+
+def test_lost_work_is_the_largest_share_of_any_resource(fofoca: Fofoca) -> None:
+    write(quiet_cpu_jobs(), gpu_queue(count=1))
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h --set partition/gpu time_limit_max=1h")
+    assert (code, plan["verdict"], plan["lost_work"]["work_share"]) == (2, "targets_missed", 1)
+
+
+def test_work_that_one_partition_loses_rules_out_a_change(fofoca: Fofoca) -> None:
+    small = [job("gpu", rank * HOUR_S, 0, 120 if rank else 1200, "cpu=1,gres/gpu=1") for rank in range(20)]
+    Path("slurm.conf").write_text(NODES.replace("256000\n", "256000 Gres=gpu:4\n") + PARTITIONS)
+    write((row.replace("cpu=16", "cpu=16,gres/gpu=1") for row in quiet_cpu_jobs()), small)
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h --set partition/gpu time_limit_max=10m")
+    assert max(plan["lost_work"]["job_share"], plan["lost_work"]["work_share"]) < 0.01
+    assert code == 2
+    assert "For partition gpu, the loss is 34.5%." in plan["headline"]
+
+
+def unexplained_gpu_waits() -> list[str]:
+    """Return jobs that waited beside idle GPUs for irregular times."""
+    return [job("gpu", rank * 3 * HOUR_S, 900 + rank * 37, 600, "cpu=1,gres/gpu=1") for rank in range(20)]
+
+
+def busy_cpu_jobs() -> list[str]:
+    return [job("cpu", day * DAY_S, rank * HOUR_S, HOUR_S, "cpu=32") for day in range(3) for rank in range(10)]
+
+
+@pytest.mark.parametrize(("change", "code"), [("--add 1xg1", 2), ("--growth gpu_lab=50%", 2), ("--add 1xc1", 0)])
+def test_failed_validation_prevents_an_answer_about_its_partition(fofoca: Fofoca, change: str, code: int) -> None:
+    write(busy_cpu_jobs(), unexplained_gpu_waits())
+    status, result = run(fofoca, f"{COMPARE} {change}")
+    assert (status, result["validation"]["verdict"]) == (code, "unreliable")
+    assert result["headline"].startswith("The result is unreliable for partition gpu") == bool(code)
+    assert ("The mean wait" in result["headline"]) != bool(code)
+
+
+@pytest.mark.parametrize(
+    ("target", "verdict"),
+    [("p95_wait<30m", "cannot_tell"), ("cpu:p95_wait<30m", "buy_nothing"), ("p95_wait<30d", "buy_nothing")],
+)
+def test_plan_needs_a_valid_replay_where_a_target_is_at_stake(fofoca: Fofoca, target: str, verdict: str) -> None:
+    write(quiet_cpu_jobs(), [job("gpu", 0, 0, 8 * HOUR_S, "cpu=1,gres/gpu=4") for _ in range(4)])
+    code, plan = run(fofoca, f"{PLAN} --target {target} --growth 1%")
+    assert (code, plan["verdict"]) == (2 if verdict == "cannot_tell" else 0, verdict)
+
+
+@pytest.mark.parametrize("tres", ["cpu=1,gres/mps=50", "cpu=1,gres/gpu=8"])
+def test_no_model_overrides_ignored_demand(fofoca: Fofoca, tres: str) -> None:
+    write(quiet_cpu_jobs(), [job("gpu", 0, None, 8 * HOUR_S, tres) for _ in range(4)])
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h --model plain")
+    assert (code, plan["verdict"]) == (2, "cannot_tell")
+
+
+# --- Overcommit
+
+
+def idle_cpu_jobs(share: float = 0.1, limit: float = 4) -> list[str]:
+    return [
+        job("cpu", day * DAY_S, rank * HOUR_S, HOUR_S, "cpu=32", core_s=share * 32 * HOUR_S, limit=limit)
+        for day in range(5)
+        for rank in range(4)
+    ]
+
+
+def test_ratio_is_advised_for_each_partition(fofoca: Fofoca) -> None:
+    busy = [job("gpu", 0, rank * 8 * HOUR_S, 8 * HOUR_S, "cpu=32", core_s=256 * HOUR_S, limit=1.1) for rank in range(4)]
+    write(idle_cpu_jobs(), busy)
+    code, result = run(fofoca, "overcommit dump slurm.conf --overcommit 2:1,4:1")
+    assert (code, result["recommended"]["cpu"]) == (0, 1)
+    advice = {tuple(pool["nodes"]): pool["cpu"] for pool in result["partitions"]}
+    assert advice == {("c1",): 4, ("g1",): 1}
+    assert "Partition cpu should use overcommit_cpu = 4 on c1, which shortens" in result["answer"]
+    assert "Partition gpu should not overcommit" in result["answer"]
+
+
+def test_partition_without_usage_fails_the_advice_but_leaves_that_of_others(fofoca: Fofoca) -> None:
+    write(idle_cpu_jobs(), gpu_queue())
+    code, result = run(fofoca, "overcommit dump slurm.conf --overcommit 4:1")
+    assert (code, result["verdict"]) == (2, "cannot_tell")
+    assert "Partition cpu should use" in result["answer"]
+
+
+@pytest.mark.parametrize("command", [f"{PLAN} --target p95_wait<90m", COMPARE])
+def test_ratio_that_fails_the_pessimistic_replay_prevents_advice(fofoca: Fofoca, command: str) -> None:
+    write(idle_cpu_jobs(0.5, limit=1.15))
+    code, result = run(fofoca, f"{command} --overcommit 2:1")
+    assert (code, result["objections"][0]["missing"]) == (2, ["lower_ratio"])
+    assert "Buy" not in result["headline"]
+
+
+# --- Alternatives to buying
+
+
+def test_plan_shows_that_sharing_needs_fewer_nodes(fofoca: Fofoca) -> None:
+    def burst(usage: str) -> list[str]:
+        return [
+            job("gpu", day * DAY_S, None, 2 * HOUR_S, "cpu=1,gres/gpu=1", usage=usage)
+            for day in range(3)
+            for _ in range(8)
+        ]
+
+    write(burst("gres/gpumem=4G,gres/gpuutil=20"), burst("gres/gpumem=40G,gres/gpuutil=95"))
+    command = f"{PLAN} --target max_wait<1h"
+    _, plan = run(fofoca, command)
+    sharing = next(other for other in plan["alternatives"] if other["change"] == "Share GPUs")
+    assert (plan["recommendation"]["add"], sharing["purchase"]["add"]) == ({"gpu": 3}, {"gpu": 2})
+    assert sharing["purchase"]["meets_targets"]
+    assert sharing["pessimistic"]["waits"]
+    text = " ".join(fofoca("sim", *command.split()).out.split())
+    assert text.index("Of their allocations, jobs used") < text.index(
+        "With fewer nodes: Share GPUs, and buy 2 gpu nodes for 120."
+    )
+    assert "In a pessimistic replay, the longest wait is" in text
+
+
+def test_plan_lists_overcommit_and_smaller_requests(fofoca: Fofoca) -> None:
+    write(idle_cpu_jobs())
+    _, plan = run(fofoca, f"{PLAN} --target max_wait<1m")
+    still_needed = {other["change"]: other["purchase"] and other["purchase"]["add"] for other in plan["alternatives"]}
+    assert plan["recommendation"]["add"] == {"cpu": 3}
+    assert (still_needed["Have users request what they use"], still_needed["Overcommit CPU by 2"]) == ({}, {"cpu": 1})
+
+
+# --- An unrelated partition
+
+
+def random_site(rng: Random) -> tuple[str, list[str]]:
+    """Return up to three partitions with their own nodes, and their jobs."""
+    conf = ""
+    jobs = []
+    for name in ("cpu", "gpu", "long")[: rng.randint(1, 3)]:
+        count = rng.randint(1, 3)
+        gres = "Gres=gpu:4" if name == "gpu" else ""
+        conf += f"NodeName={name}[1-{count}] CPUs=32 RealMemory=256000 {gres}\n"
+        conf += f"PartitionName={name} Nodes={name}[1-{count}]\n"
+        for _ in range(rng.randint(25, 25 * count)):
+            tres = f"cpu={rng.choice((4, 8, 16, 32))}" + (f",gres/gpu={rng.choice((1, 2, 4))}" if gres else "")
+            jobs.append(job(name, rng.randrange(2 * DAY_S), None, rng.randrange(600, 4 * HOUR_S), tres))
+    return conf, jobs
+
+
+@pytest.mark.parametrize("seed", range(6))
+def test_unrelated_idle_partition_changes_no_verdict(fofoca: Fofoca, seed: int) -> None:
+    rng = Random(seed)
+    conf, jobs = random_site(rng)
+    target = f"--target {rng.choice(('p95', 'mean'))}_wait<{rng.choice((1, 3, 8))}h"
+    offer = "--node-type any:cpu=32,memory=256G,gpus=4,price=1,partitions=cpu"
+    commands = f"plan dump --slurm-conf slurm.conf {offer} {target}", f"{COMPARE} --set partition/cpu time_limit_max=7h"
+
+    def verdicts(idle_conf: str, idle_jobs: list[str]) -> tuple[object, ...]:
+        Path("slurm.conf").write_text(idle_conf + conf)
+        write(jobs, idle_jobs)
+        (plan_code, plan), (code, compared) = (run(fofoca, command) for command in commands)
+        waits_s = {group["name"]: group["mean_wait_s"] for group in compared["partitions"] if group["name"] != "idle"}
+        return (
+            plan_code,
+            plan["verdict"],
+            plan["recommendation"]["add"],
+            code,
+            compared["verdict"],
+            compared["lost_work"]["is_material"],
+            waits_s,
+        )
+
+    idle = "NodeName=a[1-2] CPUs=64 RealMemory=512000 Gres=gpu:8\nPartitionName=idle Nodes=a[1-2]\n"
+    alone = verdicts("", [])
+    assert verdicts(idle, []) == alone, f"seed {seed}"
+    diluted = verdicts(idle, [job("idle", at_s, None, 60, "cpu=1,gres/gpu=1") for at_s in range(HOUR_S, DAY_S, 400)])
+    assert diluted[:-1] == alone[:-1], f"seed {seed}"
