@@ -38,9 +38,10 @@ lazy from fofoca_cli.sim.compare_sides import Sides, load_sides, with_recorded_a
 lazy from fofoca_cli.sim.description import Description
 lazy from scheduler.model.config import PLACEMENT_POLICIES
 lazy from sim.planning.compare import ClusterComparison, compare_clusters, on_common_engine
-lazy from sim.planning.compare_report import Advice, comparison_advice, describe_size, method
+lazy from sim.planning.compare_report import Advice, comparison_advice, describe_size, method, status_advice
 lazy from sim.planning.ranking import rank_placements
 lazy from sim.planning.scenario import Scenario
+lazy from sim.planning.waste import waste_of
 lazy from sim.purchase.offers import parse_offer
 lazy from sim.replay.engines import AGENT_SIMULATION, FOFOCA_QUEUE
 lazy from sim.text_files import Findings
@@ -88,7 +89,8 @@ def compare(
 
     CLUSTER ran the jobs. AFTER is a second cluster in the same form, and uses the files of CLUSTER that it does not
     replace. The options change only AFTER. With --placement all, or with several policies after commas, the command
-    ranks the placement policies. The exit code is 2 if the replay cannot tell, or if a ratio is not safe.
+    ranks the placement policies. Without any change, it shows the waits, the load and the waste. The exit code is 2 if
+    the replay cannot tell, or if an overcommit ratio is not safe.
 
     \b
     fofoca sim compare DUMP today.conf proposed.conf --report change.html
@@ -97,8 +99,6 @@ def compare(
     fofoca sim compare DUMP slurm.conf --growth 30% --add 4xc1 --since 90d
     fofoca sim compare DUMP slurm.conf --placement all
     """
-    if after is None and not changes:
-        raise CommandError("There is nothing to compare. Add a second cluster, or a change such as --set or --add.")
     if type_texts and "add" not in changes:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")
     kwh_price, watts = energy_price
@@ -113,15 +113,19 @@ def compare(
     sides = load_sides(files, after, alternatives, [parse_offer(text, needs_price=False) for text in type_texts])
     comparisons, findings = compare_sides(sides, read_history(sides[0], **history), runs, engine)
     comparison = replace(comparisons[0], node_hour_price=hourly_price, new_nodes=_prices(sides[0].study))
-    before, after = (
+    old, new = (
         f"{files} ({describe_size(comparison.past)})",
         f"{sides[0].after} ({describe_size(comparison.future)})",
     )
     if names[1:]:
         advice = rank_placements(comparison, dict(zip(names, comparisons[1:], strict=True)))
+    elif not sides[0].after:
+        advice = status_advice(comparison, old)
     else:
-        advice = comparison_advice(comparison, before, after)
-    advice.document.update(before=str(files), after=sides[0].after)
+        advice = comparison_advice(comparison, old, new)
+    advice.document.update(
+        before=str(files), after=sides[0].after or str(files), waste=waste_of(comparison.past).document()
+    )
     present(advice, findings, as_json, report)
 
 
@@ -144,7 +148,7 @@ def compare_sides(
             comparisons = compare_clusters(scenarios, runs, progress, cores)
     except KeyboardInterrupt:
         raise CommandError("The comparison was interrupted. --since makes it faster.", exit_codes.INTERRUPTED) from None
-    findings = [source.bad, *(description.findings for description in descriptions[:2])]
+    findings = [source.bad, *(description.findings for description in descriptions[: 2 if sides[0].after else 1])]
     record_dropped_jobs(comparisons[0].rejected_by_both, source.bad)
     print_findings(*findings, rows="jobs")
     print_validation(comparisons[0].validation)

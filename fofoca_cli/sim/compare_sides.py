@@ -26,6 +26,7 @@ from sim.traces.batch_trace import BatchTrace
 class Sides(NamedTuple):
     study: Study
     after: str
+    """The name of the second side, or "" if there is neither a second cluster nor a change."""
     change: str
     """The difference between the sides, in words."""
 
@@ -57,7 +58,7 @@ def load_sides(
     for study, future in zip(studies, futures, strict=True):
         phrases = describe_changes(study.changes)
         change = ", ".join([*differences, *phrases]) or "the same nodes and settings"
-        name = f"{files} with {', '.join(phrases)}" if phrases else str(files)
+        name = f"{files} with {', '.join(phrases)}" if phrases else str(files) if after else ""
         sides.append(Sides(study._replace(recorded=first, proposed=future), name, change))
     return sides
 

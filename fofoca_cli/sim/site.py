@@ -24,9 +24,11 @@ lazy from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
 lazy from scheduler.settings.store import ENTRIES_MAX
 lazy from sim.planning.cluster import Cluster, format_rules, format_types
 lazy from sim.planning.compare import RUNS, Replay, compare_once, replay_runs
+lazy from sim.planning.compare_report import Table, table_part
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.site import BASELINE, Alternative, build_alternatives
 lazy from sim.planning.verdict import Verdict, verdict_of
+lazy from sim.planning.waste import waste_of
 lazy from sim.replay.jobs import Schedule
 lazy from sim.results.report import batch_report
 lazy from sim.results.validation import UNRELIABLE, validate
@@ -142,6 +144,7 @@ def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json:
     answers = {question: verdict.text for question, verdict in verdicts.items()}
     is_complete = len(answers) == len(variants)
     columns = waits_columns(schedules)
+    waste = waste_of(baseline.scenario)
     if report is not None:
         notes = [] if is_complete else ["The replay was interrupted, so some scenarios are missing."]
         notes += [f"not imported: {setting}" for setting in slurm_site.not_taken]
@@ -150,15 +153,17 @@ def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json:
         trust = "How far can these answers be trusted?", validation.describe()
         pairs.insert(0 if validation.verdict == UNRELIABLE else 1, trust)
         name = slurm_site.name or source.workload.name
-        tables = [waits_table(columns, columns[BASELINE])]
+        tables = [waits_table(columns, columns[BASELINE]), *(table_part(Table(*table)) for table in waste.tables())]
         with open_result(report) as out:
             out.write(batch_report(schedules, name, notes, tables, source.begin_unix_s, pairs))
     if as_json:
         waits = {name: {key: waits._asdict() for key, waits in groups.items()} for name, groups in columns.items()}
-        metadata = {"validation": validation.document(), **findings_document(source.bad)}
+        metadata = {"validation": validation.document(), "waste": waste.document(), **findings_document(source.bad)}
         print_json({"waits": waits, "answers": answers, "not_taken": slurm_site.not_taken, **metadata})
     else:
         print_table(["mean wait", "jobs", *columns], rows_of(columns, columns[BASELINE]))
+        if waste.sentences():
+            print("\n" + " ".join(waste.sentences()))
         for question, answer in answers.items():
             print(f"\n{question}\n  {answer}")
     for verdict in verdicts.values() if study.changes else ():  # The typical changes only illustrate the import.

@@ -27,6 +27,7 @@ from sim.replay.jobs import Schedule, StartTimes, rare_garbage_collection
 from sim.replay.outages import downtime_s
 from sim.replay.sleeping import IdleTime
 from sim.replay.workload import Workload
+from sim.results.groups import Group, groups_of
 from sim.results.lost_work import LostWork, lost_jobs, lost_work, work_share
 from sim.results.measures import Costs, costs_of, mean, outcomes, percentile
 from sim.results.validation import Validation, compare_waits, validate
@@ -191,7 +192,7 @@ class ClusterComparison:
 
     @cached_property
     def figures(self) -> dict[str, Change]:
-        figures = _figures(range(len(self.workload)), self.pairs)
+        figures = _waits(range(len(self.workload)), self.pairs) | _figures(self.pairs)
         if self.after.added_waits_s:
             means_s = [(old.mean_wait_of_all_s, new.mean_wait_of_all_s) for old, new in self.pairs]
             figures["mean_wait_of_all_s"] = _wait_change(means_s)
@@ -214,6 +215,11 @@ class ClusterComparison:
     def groups(self) -> list[GroupChange]:
         """All groups, starting with the one that gains most."""
         return _groups(self._members, self.pairs)
+
+    @cached_property
+    def partitions(self) -> dict[Group, dict[str, Change]]:
+        """The waits of each partition, by the GPU model that its jobs request."""
+        return {group: _waits(jobs, self.pairs) for group, jobs in groups_of(self.workload, with_minor=True).items()}
 
     @cached_property
     def losses(self) -> list[GroupLoss]:
@@ -512,15 +518,20 @@ def _mean_of(times_s: Mapping[int, float], jobs: Sequence[int]) -> float:
     return mean(list(map(times_s.__getitem__, jobs)))
 
 
-def _figures(jobs: range, pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
+def _waits(jobs: Sequence[int], pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
     waits = [common_waits(jobs, *pair) for pair in pairs]
     _, wait_s, finish_s = _mean_changes(jobs, pairs)
-    utilisations = [(before.utilisation[CPU], after.utilisation[CPU]) for before, after in pairs]
     return {
         "mean_wait_s": wait_s,
         "mean_finish_s": finish_s,
         "p50_wait_s": _wait_change([(percentile(old_s, 50), percentile(new_s, 50)) for old_s, new_s in waits]),
         "p95_wait_s": _wait_change([(percentile(old_s, 95), percentile(new_s, 95)) for old_s, new_s in waits]),
+    }
+
+
+def _figures(pairs: Sequence[tuple[Replay, Replay]]) -> dict[str, Change]:
+    utilisations = [(before.utilisation[CPU], after.utilisation[CPU]) for before, after in pairs]
+    return {
         "utilisation": _change(utilisations, NOTABLE_UTILISATION),
         "jobs_rejected": _change([(before.rejections, after.rejections) for before, after in pairs]),
         "jobs_preempted": _change([(len(before.preempted), len(after.preempted)) for before, after in pairs]),

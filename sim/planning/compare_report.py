@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from math import inf
 from typing import Any, NamedTuple
 
 from sim.planning.compare import (
@@ -15,9 +16,12 @@ from sim.planning.compare import (
     common_waits,
     longest_delay_s,
 )
+from sim.planning.loads import Demand
 from sim.planning.scenario import Scenario
 from sim.planning.verdict import Verdict, count_jobs, verdict_of
+from sim.planning.waste import waste_of
 from sim.replay.workload import Workload
+from sim.results.groups import ALL_JOBS
 from sim.results.lost_work import OVER_LIMIT
 from sim.results.measures import format_wait
 from sim.results.report import Part, page, waits_plot
@@ -36,6 +40,7 @@ _FIGURES: dict[str, tuple[str, Callable[[float], str]]] = {
     "jobs_rejected": ("jobs rejected", "{:,.0f}".format),
     "jobs_preempted": ("jobs preempted", "{:,.0f}".format),
 }
+_GROUP_FIGURES = {"mean_wait_s": "mean", "p95_wait_s": "95th percentile"}
 CHANGE_COLUMNS = ("before", "after", "change", "noise", "result")
 
 
@@ -65,10 +70,11 @@ class Advice(NamedTuple):
         is_worse = bool(comparison.lost.jobs) or (figure.is_clear and figure.difference > 0)
         is_warning = is_worse or bool(self.verdict.warnings or comparison.future.overcommit_assumption)
         text = "\n".join(affected_jobs(comparison))
+        waste = map(Table._make, waste_of(comparison.past).tables())
         reliability = f"{method(comparison)}\n{comparison.validation.describe()}"
         parts: list[Part] = [
             {"kind": "headline", "title": self.verdict.text, "text": text, "warning": is_warning},
-            *map(table_part, self.tables),
+            *map(table_part, [*self.tables, *(table for table in waste if table not in self.tables)]),
             {"kind": "answers", "pairs": [("Reliability", reliability)]},
             waits_plot(["before", "after"], common_waits(range(len(work)), comparison.before, comparison.after)),
             *(table_part(table) for table in _detail_tables(comparison) if table.rows),
@@ -81,9 +87,59 @@ def comparison_advice(comparison: ClusterComparison, before: str, after: str) ->
     question = f"What would change with {comparison.change}?"
     verdict = verdict_of(comparison)
     lines = [f"Before: {before}\nAfter:  {after}\n", f"{question} {verdict.text}", *affected_jobs(comparison)]
-    document = {"question": question, **comparison_document(comparison)}
-    sides = f"Before: {before}. After: {after}."
-    return Advice(comparison, question, verdict, lines, summary_tables(comparison), document, sides)
+    loads = _loads(comparison)
+    document = {"question": question, **comparison_document(comparison), "load": loads}
+    overall, *groups = summary_tables(comparison)
+    tables = [overall, *_partition_tables(comparison, loads), *groups]
+    return Advice(comparison, question, verdict, lines, tables, document, f"Before: {before}. After: {after}.")
+
+
+def status_advice(comparison: ClusterComparison, name: str) -> Advice:
+    """Return the waits, loads and waste of a cluster that is compared with itself."""
+    question = "Is the cluster short of resources, or are they wasted?"
+    loads = _loads(comparison)
+    waste = waste_of(comparison.past)
+    answer = waste.sentences() or ["The history has no measured usage, so the waste is unknown."]
+    if top := max(loads, key=lambda load: load["before"], default=None):
+        answer.insert(0, f"The highest load is {top['before']:.0%} ({top['label']}).")
+    verdict = verdict_of(comparison)._replace(answer=answer)
+    groups = {ALL_JOBS: comparison.figures, **comparison.partitions}
+    rows = [
+        [group.label, *(format_wait(waits[key].before) for key in _GROUP_FIGURES)] for group, waits in groups.items()
+    ]
+    tables = [Table("Waits", ("", "mean", "95th percentile"), rows)]
+    if loads:
+        tables.append(
+            Table("Load", ("", "of the capacity"), [[load["label"], f"{load['before']:.0%}"] for load in loads])
+        )
+    tables += map(Table._make, waste.tables())
+    document = {"question": question, **comparison_document(comparison), "load": loads}
+    return Advice(comparison, question, verdict, [f"Cluster: {name}\n", f"{question} {verdict.text}"], tables, document)
+
+
+def _loads(comparison: ClusterComparison) -> list[dict[str, Any]]:
+    """Return the load of each partition and resource on both sides. It is None where a side has no such demand."""
+    loads: dict[tuple[str, ...], dict[str, Any]] = {}
+    for side, scenario in (("before", comparison.past), ("after", comparison.future)):
+        for load in Demand(scenario, last_period_s=inf).loads(scenario, growth={}):
+            label = f"{load.label} in partition {load.partition}" if load.partition else f"all {load.label}"
+            names = {"label": label, "partition": load.partition, "resource": load.resource, "model": load.model}
+            loads.setdefault(load.key, {**names, "before": None, "after": None})[side] = load.share
+    return [load for load in loads.values() if load["partition"]] or list(loads.values())
+
+
+def _partition_tables(comparison: ClusterComparison, loads: Sequence[dict[str, Any]]) -> list[Table]:
+    waits = [
+        [f"{group.label}, {label}", *change_cells(figures[name], format_wait)]
+        for group, figures in comparison.partitions.items()
+        for name, label in _GROUP_FIGURES.items()
+    ]
+    shares = [
+        [load["label"], *("-" if load[side] is None else f"{load[side]:.0%}" for side in ("before", "after"))]
+        for load in loads
+    ]
+    tables = Table("Waits", ("", *CHANGE_COLUMNS), waits), Table("Load", ("", "before", "after"), shares)
+    return [table for table in tables if table.rows]
 
 
 def method(comparison: ClusterComparison) -> str:
@@ -173,6 +229,10 @@ def comparison_document(comparison: ClusterComparison) -> dict[str, Any]:
         "delay_s": longest_delay_s(work),
         "figures": {name: _change_document(change) for name, change in comparison.figures.items()},
         **groups,
+        "groups": {
+            group.key: {name: _change_document(change) for name, change in figures.items()}
+            for group, figures in comparison.partitions.items()
+        },
         "newly_rejected": _job_documents(work, "reason", comparison.newly_rejected),
         "newly_killed": _job_documents(work, "reason", comparison.newly_killed),
         "lost_work": comparison.lost._asdict(),
