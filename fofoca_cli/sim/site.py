@@ -23,7 +23,7 @@ lazy from fofoca_cli.sim.slurm_site import import_site
 lazy from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
 lazy from scheduler.settings.store import ENTRIES_MAX
 lazy from sim.planning.cluster import Cluster, format_rules, format_types
-lazy from sim.planning.compare import RUNS, Replay, compare_once, replay_runs
+lazy from sim.planning.compare import compare_clusters, compare_once
 lazy from sim.planning.compare_report import Table, table_part
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.site import BASELINE, Alternative, build_alternatives
@@ -71,8 +71,8 @@ def site(
 
     With --sacct, also replay the site's jobs with the agents' queue: once unchanged, and once for each of several
     changes. The changes are an extra node, a third of the nodes down on a Tuesday, a per-user limit, preemption and
-    deeper backfilling, unless options such as --set describe another change. The simulated mean waits are shown next
-    to the actual waits from the dump. docs/reference/trace-formats.md has the sacct command.
+    deeper backfilling. Options such as --set select another change, as in `fofoca sim compare`. The simulated mean
+    waits are shown next to the actual ones. docs/reference/trace-formats.md has the sacct command.
 
     \b
     fofoca sim site /etc/slurm/slurm.conf --sacct DUMP --report weeks.html
@@ -176,19 +176,15 @@ def _answers(
 ) -> tuple[dict[str, Verdict], list[Schedule]]:
     """Return the verdict for each question, and all schedules. After Ctrl-C, the unfinished ones are missing."""
     played: dict[str, Schedule] = {}
-    others: list[Replay] = []
-    with suppress(KeyboardInterrupt):
-        # Chance alone changes any one replay. Further replays of the past show by how much.
-        (others,) = replay_runs([past], range(1, RUNS if variants else 1))
-        # The last variant is the slowest, so it starts first.
+    verdicts = {}
+    with suppress(KeyboardInterrupt):  # The last variant is the slowest, so it starts first.
         played.update(replay_each({variant.name: variant.scenario for variant in reversed(variants)}))
-    answers = {}
-    schedules = [recorded]
     for name, question, future in variants:
-        if name in played:
-            comparison = compare_once(past, future, recorded, played[name])
-            gaps = study.gaps(past, future) if study.changes else []
-            pairs = [(before, comparison.after) for before in (comparison.before, *others)]
-            answers[question] = verdict_of(replace(comparison, pairs=pairs, not_simulated=gaps))
-            schedules.append(played[name]._replace(policy=name))
-    return answers, schedules
+        if name in played and study.changes:
+            (comparison,) = compare_clusters([past, future])
+            gaps = study.gaps(past, future)
+            verdicts[question] = verdict_of(replace(comparison, not_simulated=gaps))
+        elif name in played:  # One replay cannot distinguish the gain or loss of a group from chance.
+            verdicts[question] = verdict_of(compare_once(past, future, recorded, played[name]))._replace(groups=())
+    schedules = [played[name]._replace(policy=name) for name, _, _ in variants if name in played]
+    return verdicts, [recorded, *schedules]

@@ -322,6 +322,7 @@ def on_common_engine(scenarios: Sequence[Scenario], engine: Engine | None = None
     return [scenario._replace(fast=fast, homes=homes, drops_jobs=True) for scenario in scenarios]
 
 
+@rare_garbage_collection()
 def compare_clusters(
     scenarios: Sequence[Scenario],
     runs: int = RUNS,
@@ -335,27 +336,8 @@ def compare_clusters(
     """
     past, *futures = scenarios
     work = past.source.workload
-    befores, *afters = replay_runs(scenarios, range(runs), progress, physical_cores)
-    waits_s = befores[0].waits_s
-    starts_s = [at_s + waits_s[job] if job in waits_s else None for job, at_s in enumerate(work.submit_s)]
-    validation = compare_waits(work, starts_s)
-    return [
-        ClusterComparison(past, future, list(zip(befores, replays, strict=True)), validation)
-        for future, replays in zip(futures, afters, strict=True)
-    ]
-
-
-@rare_garbage_collection()
-def replay_runs(
-    scenarios: Sequence[Scenario],
-    runs: range,
-    progress: Callable[[int, int], None] = lambda _replay, _jobs: None,
-    physical_cores: Sequence[int] = (),
-) -> list[list[Replay]]:
-    """Return the replays of each scenario. Run 0 has the recorded arrival times, and each other run has its delays."""
-    work = scenarios[0].source.workload
     firsts = [scenarios.index(scenario) for scenario in scenarios]  # Equal scenarios are replayed once.
-    tasks = list(product(dict.fromkeys(firsts), runs))
+    tasks = list(product(dict.fromkeys(firsts), range(runs)))
 
     def play(number: int) -> Replay:
         side, run = tasks[number]
@@ -372,7 +354,13 @@ def replay_runs(
     if last.uses_fast_queue:  # The workers and the verdict inherit the cache, so each job is resolved only once.
         last.resolver().refusals(last.source.workload)
     replays = dict(zip(tasks, parallel_map(play, range(len(tasks))), strict=True))
-    return [[replays[side, run] for run in runs] for side in firsts]
+    waits_s = replays[0, 0].waits_s
+    starts_s = [at_s + waits_s[job] if job in waits_s else None for job, at_s in enumerate(work.submit_s)]
+    validation = compare_waits(work, starts_s)
+    return [
+        ClusterComparison(past, future, [(replays[0, run], replays[side, run]) for run in range(runs)], validation)
+        for future, side in zip(futures, firsts[1:], strict=True)
+    ]
 
 
 def compare_once(

@@ -161,5 +161,10 @@ class Demand:
         return loads
 
 
+def total_capacity(scenario: Scenario, resource: str) -> float:
+    """Return the cores, GiB or whole GPUs of all nodes."""
+    return sum(_capacity(host, resource, "") for host in scenario.hosts) / (1024 if resource == MEMORY else 1)
+
+
 def _capacity(host: Host, resource: str, model: str) -> int:
     return host.gpu_count(model) if resource == GPUS else host.processors if resource == CPU else host.memory_mib

@@ -401,4 +401,6 @@ def _describe(label: str, change: Change, formatter: Callable[[float], str] = fo
     after = formatter(change.after)
     if change.is_clear:
         return f"{label} {'falls' if change.difference < 0 else 'rises'} from {before} to {after}"
+    if change.needs_runs:
+        return f"{label} changes from {before} to {after}, but there are too few --runs to rule out chance"
     return f"{label} does not change clearly ({before} before, {after} after)"

@@ -60,6 +60,8 @@ class WeeklyDemand(NamedTuple):
     is_regular: bool = False
     """Whether every week repeats the previous one, as with scheduled jobs."""
     resource: str = CPU
+    capacities: Sequence[float] = ()
+    """The capacity for batch jobs today, and with the purchase."""
 
     def months_from_middle(self, months: int) -> float:
         """Return the time in which the growth accrues. Growth is relative to the average of the history."""

@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from sim.planning.compare import compare_once
 from sim.planning.fleet_search import Fleet, with_count
-from sim.planning.loads import BATCH, Demand, Load
+from sim.planning.loads import BATCH, Demand, Load, total_capacity
 from sim.planning.node_fit import describe_oversized
 from sim.planning.scenario import Scenario, partition_members
 from sim.planning.verdict import Doubt, Verdict, ratio_objections, verdict_of
@@ -174,7 +174,7 @@ class _Planner(Study):
             margin=self._margin,
             chances=None if self._estimate is None or decision.is_blocked else self._chances(self._estimate),
             no_chance_reason=self._no_chance_reason(),
-            demands=self._demands(),
+            demands=self._demands(chosen),
             decision=decision,
             lost=lost,
             waste=waste_of(self.recorded),
@@ -412,10 +412,16 @@ class _Planner(Study):
             simulate((low + high) // 2)
         return dict(sorted(results.items()))
 
-    def _demands(self) -> list[WeeklyDemand]:
+    def _demands(self, chosen: Fleet) -> list[WeeklyDemand]:
         loads = sorted(self._loads(self.future, self.nothing), key=lambda load: -load.share)
         resources = dict.fromkeys(load.resource for load in [*loads, *self._loads_today()] if load.kind == BATCH)
-        return [weekly_demand(self.today.source.workload, self.periods, self.request.growth, key) for key in resources]
+        sides = self.today, self.forecaster.bought(self.future, chosen)[0]
+        return [
+            weekly_demand(self.today.source.workload, self.periods, self.request.growth, key)._replace(
+                capacities=[total_capacity(side, key) for side in sides]
+            )
+            for key in resources
+        ]
 
     def _loads_today(self) -> list[Load]:
         return self._loads(future_of(self.today, self.request, 0), self.nothing, self._demand_today)

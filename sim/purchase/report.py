@@ -1,11 +1,10 @@
 """Present a purchase plan to a budget holder as an HTML page."""
 
 from collections.abc import Sequence
-from statistics import fmean
 from typing import Any
 
 from sim.planning.loads import RESOURCE_LABELS
-from sim.purchase.history import MONTH_WEEKS, WeeklyDemand
+from sim.purchase.history import WeeklyDemand
 from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
@@ -33,7 +32,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     parts += _section("Cautions", [line[0].upper() + line[1:] for line in cautions])
     charts = [] if plan.rules_out_change else _cost_chart(plan)
     if plan.demand:
-        charts.append(_demand_chart(plan.demand, plan.request.months))
+        charts.append(_demand_chart(plan, plan.demand))
     if charts:
         parts.append({"kind": "row", "parts": charts})
     parts += [_table(*table) for table in overview(plan)]
@@ -94,17 +93,20 @@ def _chart(title: str, text: str, label: str, unit: str, series: Sequence[dict[s
     return {"kind": "plot", "title": title, "text": text, "steps": False, **axes, "series": series}
 
 
-def _demand_chart(demand: WeeklyDemand, months: int) -> Part:
-    amounts = demand.amounts
-    recorded = [((week + 1 - len(amounts)) / MONTH_WEEKS, value) for week, value in enumerate(amounts)]
-    assumed = [(month, fmean(amounts) * (1 + demand.growth) ** (month / months)) for month in range(months + 1)]
-    series: list[dict[str, Any]] = [
-        {"name": f"recorded {RESOURCE_UNITS[demand.resource]}", "points": recorded, "dots": 2},
-        {"name": "assumed average", "points": assumed, "dashed": True},
+def _demand_chart(plan: PurchasePlan, demand: WeeklyDemand) -> Part:
+    weeks = list(enumerate(demand.amounts, 1))
+    series: list[dict[str, Any]] = [{"name": f"recorded {RESOURCE_UNITS[demand.resource]}", "points": weeks, "dots": 2}]
+    if demand.growth:
+        series.append({"name": "with growth", "points": [(week, size * (1 + demand.growth)) for week, size in weeks]})
+    today, purchased = demand.capacities
+    lines = {"capacity today": today}
+    if purchased != today and plan.verdict != CANNOT_TELL and not plan.rules_out_change:
+        lines["planned capacity"] = purchased
+    series += [
+        {"name": name, "points": [(1, size), (len(weeks), size)], "dashed": True} for name, size in lines.items()
     ]
-    caption = describe_demand(demand, months)
     title = f"Weekly demand for {RESOURCE_LABELS[demand.resource]}"
-    return _chart(title, caption, "months after the end of the history", "amount", series)
+    return _chart(title, describe_demand(demand, plan.request.months), "week of the history", "amount", series)
 
 
 def _cost_chart(plan: PurchasePlan) -> list[Part]:

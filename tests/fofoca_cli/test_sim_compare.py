@@ -120,7 +120,8 @@ def test_live_cluster_is_compared_with_a_changed_copy(fofoca: Fofoca, monkeypatc
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
-        ("today.conf", "nothing to compare"),
+        ("--set user/ana cpu_max=1", "There is no cluster"),
+        ("today.conf --cluster cluster.toml", "Both today.conf and cluster.toml"),
         ("limit.json cluster.toml", "describes no nodes"),
         ("today.conf,cluster.toml limit.json", "Remove one of them"),
         ("today.conf missing.conf", "missing.conf"),

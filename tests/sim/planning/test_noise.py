@@ -5,6 +5,8 @@ from math import sqrt
 import pytest
 
 from sim.planning.compare import _change
+from sim.planning.compare_report import change_cells
+from sim.planning.verdict import _describe
 
 
 @pytest.mark.parametrize(
@@ -12,3 +14,16 @@ from sim.planning.compare import _change
 )
 def test_noise_uses_the_quantile_for_the_number_of_runs(differences, noise):
     assert _change([(10, 10 + difference) for difference in differences]).noise == pytest.approx(noise, rel=0.01)
+
+
+@pytest.mark.parametrize(
+    ("samples", "cell", "clause"),
+    [
+        ([(16_000, 2400), (15_000, 3000)], "too few runs", "too few --runs"),
+        ([(16_000, 2400), (15_000, 3000)] * 3, "lower", "falls from"),
+        ([(16_000, 15_000), (15_000, 15_500)], "within noise", "does not change clearly"),
+    ],
+)
+def test_large_change_in_two_runs_needs_more_runs(samples, cell, clause):
+    assert change_cells(_change(samples), str)[-1] == cell
+    assert clause in _describe("mean wait", _change(samples))
