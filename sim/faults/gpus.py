@@ -8,7 +8,6 @@ from dataclasses import replace
 from msgspec.structs import replace as replace_fields
 
 from scheduler.model.gpus import GPU, Gpu, GpuNeed, with_gpu_need
-from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from sim.faults.plan import SHORT, ClientRequest, Fault, Plan
 
@@ -40,7 +39,9 @@ def with_gpus(plan: Plan) -> Plan:
         for kind in ("gpu failure", "gpu cordon")
         for lasts_s in rng.sample((0.2, 2.0, 8.0, 20.0), rng.randint(0, 3))
     ]
-    requests = tuple(_with_request(rng, request) for request in plan.requests)
+    # Dependencies and singletons apply only among the jobs of one user.
+    owners = ("user",) if plan.features.dependencies or plan.features.singletons else ("user", "user", "other")
+    requests = tuple(_with_request(rng, request, owners) for request in plan.requests)
     plan = replace(plan, requests=requests, faults=tuple(sorted((*plan.faults, *faults), key=lambda fault: fault.at_s)))
     return with_host_gpus(plan, [rng.choice(_HOSTS) for _ in plan.nodes])
 
@@ -58,7 +59,7 @@ def counts(gpus: Iterable[Gpu]) -> tuple[tuple[str, int], ...]:
     return tuple(sorted(Counter(names).items()))
 
 
-def _with_request(rng: random.Random, request: ClientRequest) -> ClientRequest:
+def _with_request(rng: random.Random, request: ClientRequest, owners: tuple[str, ...]) -> ClientRequest:
     spec = request.spec
     if spec is None or spec.argv == SHORT or (spec.gang is not None and spec.gang.per_task) or rng.random() < 0.2:
         return request
@@ -67,9 +68,5 @@ def _with_request(rng: random.Random, request: ClientRequest) -> ClientRequest:
     spec = replace_fields(spec, request=with_gpu_need(amount, need), gpu=need)
     if not spec.queueing.partition and rng.random() < 0.4:
         spec = replace_fields(spec, queueing=replace_fields(spec.queueing, partition=SHARING))
-    return replace(request, spec=spec, owner=rng.choice(("user", "user", "other")) if _has_any_owner(spec) else "user")
-
-
-def _has_any_owner(spec: JobSpec) -> bool:
-    """Return whether the other checks apply to a job regardless of its owner."""
-    return not (spec.files.volumes or spec.queueing.singleton)
+    owner = "user" if spec.files.volumes else rng.choice(owners)
+    return replace(request, spec=spec, owner=owner)

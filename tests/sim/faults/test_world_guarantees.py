@@ -91,6 +91,13 @@ def test_power_losses_drop_unsynced_commits_without_violating_guarantees() -> No
     assert sum(result.figures["commits lost"] for result in results) > 20
 
 
+@pytest.mark.parametrize("seed", range(4))
+def test_no_gpu_is_overallocated(seed: int) -> None:
+    faults = FaultKinds(agent_crashes=True, host_crashes=True, loss=True, preemption=bool(seed % 2))
+    plan = draw_plan(seed, nodes=3, jobs=20, features=replace(faults, gpus=True, arrays=True, gangs=True))
+    assert run_world(seed, plan=plan).violations == ()
+
+
 def _with_power_losses(seed: int) -> Plan:
     return draw_plan(seed, nodes=4, jobs=20, features=FaultKinds(host_crashes=True, arrays=True, singles=True))
 
