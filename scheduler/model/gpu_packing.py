@@ -91,17 +91,10 @@ def take(devices: list[Device], needs: Needs) -> list[Device] | None:
     """Take the needs out of `devices`. Return the chosen GPUs, or None if some need does not fit."""
     chosen: list[Device] = []
     for need, count in needs:
-        if need.role not in PARTS:
-            whole = _take_whole(devices, need, count)
-            if len(whole) < count:
-                return None
-            chosen += whole
-            continue
-        for _ in range(count):
-            device = _take_part(devices, need)
-            if device is None:
-                return None
-            chosen.append(device)
+        taken = _take_parts(devices, need, count) if need.role in PARTS else _take_whole(devices, need, count)
+        if taken is None:
+            return None
+        chosen += taken
     return chosen
 
 
@@ -109,19 +102,22 @@ def _fitting(devices: Iterable[Device], need: Dimension) -> list[Device]:
     return [one for one in devices if one.suits(need) and needed_mib(need, one.kind.size) <= one.free_mib]
 
 
-def _take_part(devices: list[Device], need: Dimension) -> Device | None:
-    fitting = _fitting(devices, need)
-    if not fitting:
-        return None
-    device = min(fitting, key=lambda one: (one.group is None, one.free_mib, one.kind))
-    if device.group is None:
-        (device,) = _closest([one for one in fitting if one.kind == device.kind], 1)
-    device.used_mib += needed_mib(need, device.kind.size)
-    device.group = need.group
-    return device
+def _take_parts(devices: list[Device], need: Dimension, count: int) -> list[Device] | None:
+    chosen = []
+    while count and (fitting := _fitting(devices, need)):
+        device = min(fitting, key=lambda one: (one.group is None, one.free_mib, one.kind))
+        if device.group is None:
+            (device,) = _closest([one for one in fitting if one.kind == device.kind], 1)
+        mib = needed_mib(need, device.kind.size)
+        times = min(count, device.free_mib // mib)  # The GPU remains the fullest.
+        device.used_mib += times * mib
+        device.group = need.group
+        chosen.append(device)
+        count -= times
+    return None if count else chosen
 
 
-def _take_whole(devices: list[Device], need: Dimension, count: int) -> list[Device]:
+def _take_whole(devices: list[Device], need: Dimension, count: int) -> list[Device] | None:
     by_kind: dict[Dimension, list[Device]] = {}
     for device in _fitting(devices, need):
         by_kind.setdefault(device.kind, []).append(device)
@@ -130,7 +126,7 @@ def _take_whole(devices: list[Device], need: Dimension, count: int) -> list[Devi
     for kind in sorted(by_kind, key=lambda kind: (len(by_kind[kind]) < count, kind.size, -len(by_kind[kind]), kind)):
         chosen += _closest(by_kind[kind], count - len(chosen))
     devices[:] = (device for device in devices if device not in chosen)
-    return chosen
+    return chosen if len(chosen) == count else None
 
 
 def _closest(idle: list[Device], count: int) -> list[Device]:

@@ -187,15 +187,16 @@ def test_parts_survive_a_restart_and_a_cordon() -> None:
     assert places(cluster) == {first: "n1:0", whole: "n1:1", small: "n1:0"}
 
 
-def test_stream_of_parts_does_not_starve_a_whole_gpu() -> None:
+@pytest.mark.parametrize("large", [job(gpus=1), job(gpus=2), job(50, gpus=1), job(70)])
+def test_stream_of_parts_does_not_starve_a_large_job(large: JobSpec) -> None:
     cluster = cluster_of((), (LARGE, LARGE))
-    whole = 0
+    waiting = 0
     for second in range(0, 60, 2):
         cluster.submit("n2", job(20, time_limit_s=20.0 + second % 7))
         cluster.run(1.9)
         if second == 20:
-            whole = cluster.submit("n1", job(gpus=1, time_limit_s=1000.0))
-    assert whole in places(cluster)
+            waiting = cluster.submit("n1", replace(large, time_limit_s=1000.0))
+    assert waiting in places(cluster)
 
 
 def test_short_part_is_backfilled_on_a_reserved_gpu() -> None:
