@@ -130,7 +130,8 @@ def compare(
 
 
 def read_history(sides: Sides, history: str, since: str | None, until: str | None, **options: Any) -> BatchTrace:
-    rules = SlurmRules(sides.study.recorded.slurm.cluster_name)
+    recorded = sides.study.recorded.slurm
+    rules = SlurmRules(recorded.cluster_name, shards_per_gpu=recorded.shards_per_gpu)
     return select_period(read_batch(history, ANY_SIZE, slurm=rules, **options), since, until)
 
 

@@ -159,6 +159,21 @@ def _devices_in(free: Extra) -> list[Device] | None:
     return devices if take(devices, needs_of(tuple(pending.items()))) is not None else []
 
 
+def idle_gpus(free: Resources) -> tuple[Gpu, ...]:
+    """Return the idle GPUs that a vector describes. For a node's capacity, this reverses `describe_gpus`."""
+    kinds = (device.kind for device in _devices_in(free.extra) or () if device.group is None)
+    return tuple(
+        Gpu(
+            str(index),
+            kind.type,
+            kind.size * MIB,
+            is_slice=kind.role is Role.SLICE,
+            is_shareable=kind.role is Role.DEVICE,
+        )
+        for index, kind in enumerate(kinds)
+    )
+
+
 def _returned(pending: Counter[str], kinds: list[Dimension]) -> Iterator[Device]:
     """Yield the GPUs of the requests that were added to a free vector, as when a rebalance plans to move a task."""
     for need, count in needs_of(tuple((name, -count) for name, count in pending.items())):

@@ -42,6 +42,8 @@ from scheduler.model.events import (
     ResourcesMeasured,
     Timer,
 )
+from scheduler.model.gpu_packing import idle_gpus
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.task import Allocation, AllocationId, Result
@@ -148,7 +150,8 @@ class Machines:
         host.agent = Scheduler(host.config, host.name, host.number, host.boot_epoch, self.links.seed)
         rows = {table: dict(entries) for table, entries in host.disk.items()}
         self._apply_outcome(host, host.agent.restore(self.kernel.now, self.unix_s, rows))
-        self.post(host, ResourcesMeasured(host.capacity, host.capacity, Resources(), host.labels))
+        size = without_internal(host.capacity)
+        self.post(host, ResourcesMeasured(size, size, Resources(), host.labels, gpus=idle_gpus(host.capacity)))
         self._deliver_objects([host], self._objects.records())
         for id_, result in list(host.ended.items()):
             self.post(host, ContainerEnded(id_, result))

@@ -21,7 +21,8 @@ cluster as a pool of cores.
 
 import json
 import re
-from collections.abc import Iterable, Mapping
+from collections import Counter
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import replace
 from fractions import Fraction
 from pathlib import Path
@@ -31,6 +32,8 @@ import msgspec
 
 from scheduler.model.config import PLACEMENT_POLICIES, SchedulerConfig
 from scheduler.model.errors import InvalidSpec
+from scheduler.model.gpu_packing import idle_gpus
+from scheduler.model.gpus import without_internal
 from scheduler.model.resources import Resources
 from scheduler.settings.job_policy import NODE
 from scheduler.text_encoding import describe_field_error, parse_toml
@@ -103,10 +106,11 @@ class NodeType(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         sizes = {model.lower(): parse_size("gpu_memory", size) for model, size in given.items()}
         return dict.fromkeys(self.gpu_counts, 0) | sizes
 
-    def with_gpus(self, types: Mapping[str, int], untyped: int) -> NodeType:
+    def with_gpus(self, types: Mapping[str, int], untyped: int, sliced: Container[str] = ()) -> NodeType:
         """Return the type with the given devices by GPU type, and further GPUs without one."""
-        slices = {name: count for name, count in types.items() if count and SLICE.fullmatch(name)}
-        models = {name: count for name, count in types.items() if count and name not in slices}
+        types = +Counter(types)
+        slices = {name: count for name, count in types.items() if name in sliced or SLICE.fullmatch(name)}
+        models = {name: count for name, count in types.items() if name not in slices}
         gpus = untyped + sum(models.values())
         model = next(iter(models)) if len(models) == 1 and not untyped else ""
         return msgspec.structs.replace(self, gpus=gpus, model=model, models={} if model else models, slices=slices)
@@ -284,7 +288,6 @@ def _node_types(kinds: Mapping[tuple[Resources, Labels], list[str]]) -> tuple[No
     """Return a node type for each list of nodes that have the same allocatable resources and labels."""
     node_types = []
     for (allocatable, labels), names in kinds.items():
-        types = {name.removeprefix(f"{GPU}/"): count for name, count in allocatable.extra if name.startswith(f"{GPU}/")}
         node_type = NodeType(
             name=names[0],
             cpu=f"{allocatable.cpu_milli}m",
@@ -293,8 +296,20 @@ def _node_types(kinds: Mapping[tuple[Resources, Labels], list[str]]) -> tuple[No
             labels=dict(labels),
             names=tuple(names),
         )
-        node_types.append(node_type.with_gpus(types, max(0, dict(allocatable.extra).get(GPU, 0) - sum(types.values()))))
+        node_types.append(_with_gpus_of(node_type, allocatable))
     return tuple(node_types)
+
+
+def _with_gpus_of(kind: NodeType, free: Resources) -> NodeType:
+    """Add the GPUs that no service uses. Only a snapshot of a node that lists its devices has their sizes."""
+    if free == without_internal(free):
+        types = {name.removeprefix(f"{GPU}/"): count for name, count in free.extra if name.startswith(f"{GPU}/")}
+        return kind.with_gpus(types, max(0, free.get(GPU) - sum(types.values())))
+    gpus = sorted(idle_gpus(free), key=lambda gpu: -gpu.memory_bytes)  # The smallest GPU of a model gives its size.
+    types = Counter(gpu.type.lower() for gpu in gpus)
+    kind = kind.with_gpus(types, types.pop("", 0), {gpu.type.lower() for gpu in gpus if gpu.is_slice})
+    sizes = {gpu.type.lower(): gpu.memory_bytes for gpu in gpus if gpu.memory_bytes >= GPU_BYTES_MIN}
+    return msgspec.structs.replace(kind, gpu_memory={model: sizes.get(model, 0) for model in kind.gpu_counts} or 0)
 
 
 def _shared_labels(labels: Iterable[tuple[str, str]]) -> Labels:

@@ -208,8 +208,8 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
     for policy in sorted(_policies_of(live) - {*PLACEMENT_POLICIES, _baseline_changes(live, changes).placement}):
         yield f"best-fit replaces the placement policy {policy}, because a snapshot never loads code (see --placement)"
     for _, kind in changes.add:
-        if kind.speed != 1 or kind.model or kind.gpu_memory:
-            yield f"the speed and the GPU model of node type {kind.name} are ignored"
+        if kind.speed != 1 or kind.model or kind.models or kind.slices or kind.gpu_memory:
+            yield f"the speed and the GPU models and sizes of node type {kind.name} are ignored"
 
 
 def check_changes(live: Live, changes: Changes) -> None:

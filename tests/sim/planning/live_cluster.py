@@ -22,9 +22,9 @@ class Cluster(Machines):
 
     unix_began_s = UNIX_S
 
-    def __init__(self, nodes: int, **config: int) -> None:
+    def __init__(self, nodes: int, size: Resources = NODE, **config: int) -> None:
         hosts = [
-            Host(f"n{number}", number, NODE, (("rack", f"r{number % 2}"),), SchedulerConfig(**config))
+            Host(f"n{number}", number, size, (("rack", f"r{number % 2}"),), SchedulerConfig(**config))
             for number in range(1, nodes + 1)
         ]
         super().__init__(hosts, [host.name for host in hosts], Links(gossip_s=0.1))
