@@ -20,7 +20,7 @@ HEAD = ("ID", "NAME", "OWNER", "HOME", "STATE", "AGE", "TASKS", *REQUEST_COLUMNS
 NODES_COLUMN = HEAD.index("TASKS") + 1
 REDUCTIONS = (
     ("HOME", OMIT), ("NODES", 12), ("RUNS", 12), ("RUNS", OMIT), ("OWNER", 8), ("NAME", 18), ("MEMORY", OMIT),
-    ("CPU", OMIT), ("TASKS", 16), ("NAME", 10), ("OWNER", OMIT), ("NODES", OMIT),
+    ("CPU", OMIT), ("GPU", OMIT), ("TASKS", 16), ("NAME", 10), ("OWNER", OMIT), ("NODES", OMIT),
 )  # fmt: skip
 
 
@@ -98,7 +98,22 @@ def print_compact_jobs(jobs: Sequence[JobSummaryDocument], width: int) -> None:
         head.insert(NODES_COLUMN, "NODES")
         for row, job in zip(rows, jobs, strict=True):
             row.insert(NODES_COLUMN, ",".join(job.get("nodes", ())))
+        if any(cells := [_gpu_cell(job.get("asked")) for job in jobs]):
+            for row, cell in zip((head, *rows), ("GPU", *cells), strict=True):
+                row.insert(-1, cell)
     print_compact(head, rows, width, REDUCTIONS)
+
+
+def _gpu_cell(request: AskedDocument | None) -> str:
+    """Return the number of a task's GPUs, or the size of its part."""
+    if not request:
+        return ""
+    if count := request.get("extra", {}).get("gpu"):
+        return str(count)
+    need = request.get("gpu", {})
+    if "milli" in need:
+        return f"{need['milli'] / 10:g}%"
+    return output.size(need["memory_bytes"]) if need else ""
 
 
 def job_row(entry: JobSummaryDocument, *, whole: bool = False) -> list[Any]:

@@ -270,6 +270,8 @@ def crash_of(job: JobStatus, task: Task, *, with_output: bool = True) -> JobFail
         peak_mib = result.get("memory_peak_bytes", 0) >> 20
         request_mib = job.raw["asked"]["memory_bytes"] >> 20
         advice = f"It used {peak_mib} MiB and requested {request_mib} MiB. Pass a larger memory= to the Executor."
+        if (result.get("error") or "").startswith("out of GPU memory"):
+            advice = "Pass a larger gpu_memory= to the Executor."
         return OutOfMemory(job.id, task.state, f"{reason} {advice} {output}")
     return JobFailed(job.id, task.state, f"{reason} {output}")
 

@@ -279,7 +279,7 @@ class JobRow:
 
     def gpu_part(self, nodes: int = 1) -> dict[str, int | str]:
         """Return the parts of GPUs on some nodes as generic resources: `shard`, or else `gpumem`."""
-        need = self.asked.get("gpu", {})
+        need = {} if "gpu_memory" in self.asked.get("row_resources", {}) else self.asked.get("gpu", {})
         parts = nodes * (1 if "flexible" in self.asked else self.asked.get("tasks_per_node") or 1)
         if shards := need.get("shards"):
             return dict.fromkeys(("shard", f"shard/{need.get('type', '')}".rstrip("/")), parts * shards)

@@ -25,7 +25,7 @@ from scheduler.settings.memory_bounds import with_bounded_memory
 
 _ADMITTED_PER_SIZE = attrgetter(
     "request", "limit", "time_limit_s", "gang", "queueing.partition", "queueing.partitions", "queueing.account",
-    "queueing.qos",
+    "queueing.qos", "gpu",
 )  # fmt: skip
 
 

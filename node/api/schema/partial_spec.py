@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from node.api.schema.job_schema import decode_plain
 from scheduler.migrations.specs import marked_as_current
+from scheduler.model.gpus import without_internal
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import ROOT_TARGET, Files
@@ -52,7 +53,7 @@ def changed_spec(old: JobSpec, new: JobSpec, named: Mapping[str, Any]) -> JobSpe
         changes["life"] = replace(changes["life"], image_health=None)
     if "image" in named:
         changes["image_digest"] = ""
-    request = _amounts(old.request, new.request, named)
+    request = _amounts(without_internal(old.request) if "gpu" in named else old.request, new.request, named)
     changes["limit"] = _with_tied_limits(old, changes["limit"], request, named.get("limit", {}))
     if "files" in named:
         changes["files"] = _with_inherited_access(old.files, changes["files"], named["files"])

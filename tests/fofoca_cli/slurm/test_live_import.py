@@ -277,3 +277,13 @@ def test_plan_warns_if_the_default_partition_refuses_services(limit, refuses, tm
     path.write_text(f"NodeName=n1\nPartitionName=p Nodes=n1 MaxTime={limit}")
     _, skipped = site_settings(str(path), None, None, NOTHING)
     assert any("default_for_services" in note for note in skipped) == refuses
+
+
+def test_partitions_get_the_shards_of_their_nodes(tmp_path: Path):
+    nodes = "NodeName=a Gres=gpu:2,shard:8\nNodeName=b Gres=gpu:t4:1,shard:t4:16\nNodeName=c Gres=gpu:1\n"
+    partitions = {"one": "a,c", "mixed": "ALL", "none": "c"}
+    path = tmp_path / "slurm.conf"
+    path.write_text(nodes + "".join(f"PartitionName={name} Nodes={hosts}\n" for name, hosts in partitions.items()))
+    settings, skipped = site_settings(str(path), None, None, NOTHING)
+    assert [settings["partition", name].get("shards_per_gpu") for name in partitions] == [4, 16, None]
+    assert [note.partition(":")[0] for note in skipped if "shard" in note] == ["partition mixed"]

@@ -255,6 +255,7 @@ def test_tasks_see_gpus_assigned_by_their_step() -> None:
     assert visible_gpus("--gpus=2", 1, SLURM_GPUS_PER_TASK="1") == [[0, 1]]
     assert visible_gpus("--gpus-per-task=1", 2, SLURM_GPU_BIND="map_gpu:1,0") == [[1], [0]]
     assert visible_gpus("", SLURM_GPUS_PER_TASK="1", FOFOCA_MPI_LAUNCHER="1") == [everything]
+    assert visible_gpus("--gres=shard:1", 2) == [everything] * 2
     assert visible_gpus("--gres=none") == visible_gpus("--gpus=0") == [[]]
     assert visible_gpus("--gpu-bind=single:2", 4) == [[0], [0], [1], [1]]
     assert visible_gpus("--gpu-bind=map_gpu:3,0", 2) == [[3], [0]]
