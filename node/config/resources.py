@@ -48,13 +48,14 @@ class ResourcesSection(Section, name="resources", about="The node's capacity, an
     )
     gpu_reserve_cpu_milli: int = setting(
         0,
-        "CPU to leave for each free GPU of this node. Jobs without GPUs use it only if no other node has headroom.",
+        "CPU that placement leaves for each free GPU of this node, if another node has headroom. If both reserves are "
+        "0, each GPU has three quarters of its share of the node.",
         low=0,
         high=1_000_000_000,
     )
     gpu_reserve_memory_bytes: int = setting(
         0,
-        "Memory to leave for each free GPU of this node. Jobs without GPUs use it only if no other node has headroom.",
+        "Memory that placement leaves for each free GPU of this node, like `gpu_reserve_cpu_milli`.",
         low=0,
     )
     compress_frozen_sites: bool = setting(

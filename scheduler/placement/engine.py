@@ -444,7 +444,7 @@ class PlacementEngine:
             free = self._free
 
             def is_eligible(slot: int) -> bool:
-                if slot in full or not fits(request, free[slot]):
+                if 0 < cpu > cpus[slot] or slot in full or not fits(request, free[slot]):
                     return False
                 node = nodes[slot]
                 return node is not None and node.name not in avoid
@@ -495,7 +495,8 @@ class PlacementEngine:
         main = request.get(candidates.main) if candidates.extras else request.cpu_milli
         rest = self._scale.level(request) - main * self._scale.growth(candidates.main)
         need = (request.cpu_milli, request.memory_bytes) if _is_plain(request) else None
-        return main, rest, need
+        # A part requests no whole GPU, but needs one that no task has as a whole.
+        return max(1, main) if candidates.extras else main, rest, need
 
     def _find(self, candidates: _CandidateIndex, request: Resources, seed: int, scan: Scan) -> int:
         """Return the slot number of the best node on which a request fits, or -1 if there is none."""
@@ -536,7 +537,9 @@ def _coarse(amount: int) -> int:
 
 
 def _within(free: Resources, old: Resources) -> bool:
-    return free.cpu_milli <= old.cpu_milli and free.memory_bytes <= old.memory_bytes and free.extra == old.extra
+    if free.cpu_milli > old.cpu_milli or free.memory_bytes > old.memory_bytes:
+        return False
+    return free.extra == old.extra or all(growth <= 0 for _, growth in (free - old).extra)
 
 
 def _extras(request: Resources) -> tuple[str, ...]:

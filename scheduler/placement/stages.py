@@ -9,10 +9,12 @@ the main one. The other engines are created and updated only when a search reach
 
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
+from functools import partial
+from itertools import chain
 
 from scheduler.model.allocated import count_gpus
-from scheduler.model.gpu_packing import gpu_room, needs_of, without_idle_gpus
-from scheduler.model.gpus import part_of
+from scheduler.model.gpu_packing import gpu_room, needed_mib, needs_of, without_idle_gpus
+from scheduler.model.gpus import Dimension, part_of
 from scheduler.model.job import Constraint
 from scheduler.model.resources import Resources
 from scheduler.placement.custom_engine import CustomEngine
@@ -21,6 +23,9 @@ from scheduler.placement.fit import fits
 from scheduler.placement.node import Node
 from scheduler.placement.score import Policy
 
+GPU_RESERVE_SHARE = 0.75
+"""The default share of a node's CPU and memory that is reserved for its GPUs while all of them are free."""
+GPUS_MAX = 16
 _UNAVAILABLE = Resources(cpu_milli=-1, memory_bytes=-1)
 
 
@@ -32,11 +37,22 @@ def _within_headroom(node: Node) -> Resources:
     return Resources(cpu_milli, free.memory_bytes - max(0, node.unbacked_bytes), free.extra)
 
 
-def _beside_gpu_reserve(node: Node) -> Resources:
+def _beside_gpu_reserve(node: Node, taken_gpus: int = 0) -> Resources:
+    """Return the capacity that leaves enough CPU and memory for the GPUs that are still free after a task's own."""
     capacity = _within_headroom(node)
-    if node.report is None or node.report.gpu_reserve is None:
+    report = node.report
+    if report is None or (gpus := count_gpus(node.largest)) <= 0:
         return capacity
-    return capacity - node.report.gpu_reserve * max(0, count_gpus(node.free))
+    room = gpu_room(capacity.extra)
+    free_gpus = max(0, room.idle - taken_gpus + sum(free_mib / size_mib for free_mib, size_mib in room.shared))
+    reserve = report.gpu_reserve or report.allocatable
+    times = free_gpus if report.gpu_reserve else free_gpus * GPU_RESERVE_SHARE / gpus
+    capacity -= Resources(int(reserve.cpu_milli * times), int(reserve.memory_bytes * times))
+    return capacity if capacity.cpu_milli > 0 and room.idle >= taken_gpus else _UNAVAILABLE  # The index skips it.
+
+
+def _on_shared_gpus(capacity: Resources) -> Resources:
+    return without_idle_gpus(capacity) if gpu_room(capacity.extra).shared else _UNAVAILABLE
 
 
 def _within_memory_headroom(node: Node) -> Resources:
@@ -66,12 +82,14 @@ class _Stage:
     engine: PlacementEngine | None = None
     outdated: dict[str, Node] = field(default_factory=dict)
     """The nodes whose capacity has changed since the engine's last search."""
+    _split: tuple[_Stage, ...] = ()
 
-
-def _split_by_use(stage: _Stage) -> tuple[_Stage, _Stage]:
-    """Return a stage of the hosts in use, and one that orders the remaining hosts of `stage` by their `keep_rank`."""
-    in_use = _Stage(lambda node: _UNAVAILABLE if node.is_idle else stage.capacity_of(node))
-    return in_use, _Stage(stage.capacity_of, _keep_rank)
+    def split_by_use(self) -> tuple[_Stage, ...]:
+        """Return a stage of the hosts in use, and one that orders the remaining hosts by their `keep_rank`."""
+        if not self._split:
+            in_use = _Stage(lambda node: _UNAVAILABLE if node.is_idle else self.capacity_of(node))
+            self._split = in_use, _Stage(self.capacity_of, _keep_rank)
+        return self._split
 
 
 class StagedSearch:
@@ -85,58 +103,57 @@ class StagedSearch:
         self._steps = steps
         self._nodes: dict[str, Node] = {}
         self._gpu_nodes: set[str] = set()
-        self._reserving_nodes: set[str] = set()
         self._limited_nodes: set[str] = set()
-        self._sharing_nodes: set[str] = set()
-        self._on_shared_gpus = _Stage(lambda node: without_idle_gpus(_within_headroom(node)))
+        self._shared_gpus: dict[str, tuple[tuple[int, int], ...]] = {}
+        """The `GpuRoom.shared` of the nodes that have any."""
         self._without_gpus = _Stage(self._unless_gpu_node)
-        self._beside_reserve = _Stage(_beside_gpu_reserve)
+        self._beside_reserve = [_Stage(partial(_beside_gpu_reserve, taken_gpus=n)) for n in range(GPUS_MAX + 1)]
+        self._on_shared_gpus = [
+            _Stage(lambda node: _on_shared_gpus(_beside_gpu_reserve(node))),
+            _Stage(lambda node: _on_shared_gpus(_within_headroom(node))),
+        ]
         self._main = self._new_engine(_within_headroom, rank=None)
         self._with_headroom = _Stage(_within_headroom, engine=self._main)
         self._short_of_cpu = _Stage(_within_memory_headroom, _least_cpu_load)
         self._short_of_memory = _Stage(lambda node: node.free, _most_memory_headroom)
         self._created: dict[_Stage, PlacementEngine] = {}
-        by_policy = (self._without_gpus, self._beside_reserve, self._with_headroom)
-        self._split = {stage: _split_by_use(stage) for stage in by_policy}
         self.is_consolidating = False
-        self._select_stages()
+        self._cpu_job_stages = self._select_stages()
         self.ranks_by_level = self._main.ranks_by_level
 
-    def _select_stages(self) -> None:
-        """List the stages in order of preference, omitting those that cannot change a result in this cluster."""
+    def _select_stages(self, whole_gpus: int = 0, part: Dimension | None = None) -> list[_Stage]:
+        """List a task's stages in order of preference, omitting those that cannot change a result in this cluster."""
         stages = []
-        # 1. Nodes without GPUs.
-        if 0 < len(self._gpu_nodes) < len(self._nodes):
+        # 1. Nodes without GPUs, for a task without any.
+        if not (whole_gpus or part) and 0 < len(self._gpu_nodes) < len(self._nodes):
             stages.append(self._without_gpus)
-        # 2. The CPU and memory that a node does not reserve for its free GPUs.
-        if self._reserving_nodes:
-            stages.append(self._beside_reserve)
-        # 3. Any node with enough headroom. A task that requests GPUs begins here.
-        first_for_gpus = len(stages)
+        # 2. The CPU and memory that a node does not reserve for its free GPUs, which are useless without them.
+        if len(self._gpu_nodes) > 1:
+            stages.append(self._beside_reserve[min(whole_gpus, GPUS_MAX)])
+        # 3. Any node with enough headroom.
         stages.append(self._with_headroom)
+        # While hosts may sleep, each of stages 1 to 3 tries the hosts in use, and then the idle ones in a fixed order.
+        if self.is_consolidating:
+            stages = [half for stage in stages for half in stage.split_by_use()]
+        # A part first tries stages 2 and 3 on the GPUs that are already shared, which keeps the idle ones whole.
+        if part and len(self._gpu_nodes) > 1 and self._may_join(part):
+            stages = [*self._on_shared_gpus, *stages]
         if self._limited_nodes:
             # 4. The lowest CPU load among the nodes with memory headroom. A CPU shortage only slows tasks down.
             stages.append(self._short_of_cpu)
             # 5. The most memory headroom. This comes last, because a memory shortage stops tasks.
             stages.append(self._short_of_memory)
-        self._cpu_job_stages = stages
-        self._gpu_job_stages = stages[first_for_gpus:]
-        # While hosts may sleep, each of stages 1 to 3 tries the hosts in use, and then the idle ones in a fixed order.
-        if self.is_consolidating:
-            self._cpu_job_stages = self._consolidated(self._cpu_job_stages)
-            self._gpu_job_stages = self._consolidated(self._gpu_job_stages)
+        return stages
 
     # --- Updates
 
     def update_node(self, node: Node) -> None:
         self._nodes[node.name] = node
         has_gpus = count_gpus(node.largest) > 0
-        has_reserve = has_gpus and node.report is not None and node.report.gpu_reserve is not None
         _set_member(self._gpu_nodes, node.name, has_gpus)
-        _set_member(self._sharing_nodes, node.name, has_gpus and bool(gpu_room(node.free.extra).shared))
-        _set_member(self._reserving_nodes, node.name, has_reserve)
+        self._update_shared_gpus(node)
         _set_member(self._limited_nodes, node.name, node.is_limited)
-        self._select_stages()
+        self._cpu_job_stages = self._select_stages()
         self._main.update_node(node)
         for engine in self._created.values():
             engine.update_node(node)
@@ -144,22 +161,29 @@ class StagedSearch:
     def update_free(self, node: Node) -> None:
         name = node.name
         if name in self._gpu_nodes:
-            _set_member(self._sharing_nodes, name, bool(gpu_room(node.free.extra).shared))
+            self._update_shared_gpus(node)
         if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
             self.update_node(node)
         self._main.update_free(node)
         for stage in self._created:
             stage.outdated[name] = node
 
+    def _update_shared_gpus(self, node: Node) -> None:
+        if shared := gpu_room(node.free.extra).shared:
+            self._shared_gpus[node.name] = shared
+        else:
+            self._shared_gpus.pop(node.name, None)
+
     def set_consolidating(self, is_consolidating: bool) -> None:
         self.is_consolidating = is_consolidating
-        self._select_stages()
+        self._cpu_job_stages = self._select_stages()
 
     def remove_node(self, name: str) -> None:
         self._nodes.pop(name, None)
-        for names in (self._gpu_nodes, self._sharing_nodes, self._reserving_nodes, self._limited_nodes):
-            names.discard(name)
-        self._select_stages()
+        self._gpu_nodes.discard(name)
+        self._limited_nodes.discard(name)
+        self._shared_gpus.pop(name, None)
+        self._cpu_job_stages = self._select_stages()
         self._main.remove_node(name)
         for stage, engine in self._created.items():
             stage.outdated.pop(name, None)
@@ -169,7 +193,7 @@ class StagedSearch:
 
     @property
     def has_one_stage(self) -> bool:
-        return len(self._cpu_job_stages) == 1 and not self._sharing_nodes
+        return len(self._cpu_job_stages) == 1
 
     def place(
         self,
@@ -182,7 +206,11 @@ class StagedSearch:
         avoid: Container[str],
     ) -> dict[str, int]:
         """Choose nodes in the first stage in which a task fits. Later stages may have capacity for further tasks."""
-        stages = self._stages(request) if request.extra else self._cpu_job_stages
+        stages = self._cpu_job_stages
+        if request.extra and needs_of(request.extra):
+            stages = self._stages(request)
+            if len(self._gpu_nodes) > 1:
+                count = 1  # Each task changes its node's reserve and shared GPUs, and with them the stage of the next.
         for stage in stages:
             placed = self._engine(stage).place(
                 request, constraints, count, seed, images, per_node=per_node, avoid=avoid
@@ -227,7 +255,7 @@ class StagedSearch:
 
     def sort_key(self, request: Resources, node: Node, seed: int, images: tuple[bytes, ...]) -> tuple[int, float, int]:
         """Return a node's stage, its score and its tie-breaker. The smallest key is best."""
-        if len(self._cpu_job_stages) == 1 and not self._sharing_nodes:
+        if len(self._cpu_job_stages) == 1:
             return 0, *self._main.sort_key(request, node, seed, images)
         position = self.stage_of(request, node)
         stage = self._stages(request)[position]
@@ -241,15 +269,15 @@ class StagedSearch:
             return _UNAVAILABLE
         return _within_headroom(node)
 
-    def _consolidated(self, stages: list[_Stage]) -> list[_Stage]:
-        return [part for stage in stages for part in self._split.get(stage, (stage,))]
-
     def _stages(self, request: Resources) -> list[_Stage]:
         if request.extra and needs_of(request.extra):
-            if self._sharing_nodes and part_of(request):  # A part that joins others keeps an idle GPU whole.
-                return [self._on_shared_gpus, *self._gpu_job_stages]
-            return self._gpu_job_stages
+            return self._select_stages(count_gpus(request), part_of(request))
         return self._cpu_job_stages
+
+    def _may_join(self, part: Dimension) -> bool:
+        """Return whether any shared GPU has room for a part. A search that finds none would visit every node."""
+        rooms = set(chain.from_iterable(self._shared_gpus.values()))
+        return any(needed_mib(part, size_mib) <= free_mib for free_mib, size_mib in rooms)
 
     def _new_engine(self, capacity_of: Callable[[Node], Resources], rank: Rank | None) -> PlacementEngine:
         if rank is None and self._policy.custom is not None:

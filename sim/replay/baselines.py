@@ -1,6 +1,6 @@
 """Published placement heuristics, with which the agents' policies are compared.
 
-They score fractions of individual GPUs, which agents do not allocate, and reproduce the tables of Weng et al.
+They reproduce the tables of Weng et al.
 
 Scores are pure functions of a node and a task that fits on it. A higher score is better.
 

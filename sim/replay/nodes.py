@@ -24,6 +24,10 @@ class Demand(NamedTuple):
     models: tuple[str, ...] = ()
 
     @property
+    def is_part(self) -> bool:
+        return self.gpus == 1 and self.gpu_milli < WHOLE_MILLI
+
+    @property
     def kind(self) -> int:
         """The type of GPU request: 0 for none, -1 for a fraction of one device, or else the number of whole devices."""
         return self.gpus if self.gpu_milli >= WHOLE_MILLI or not self.gpus else -1

@@ -5,6 +5,8 @@ from collections import Counter
 
 import pytest
 
+from scheduler.model.gpu_packing import describe_gpus
+from scheduler.model.gpus import Gpu, GpuNeed, with_gpu_need
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.report import Report
 from scheduler.model.resources import Resources
@@ -113,3 +115,72 @@ def test_peak_applies_together_with_another_preference():
     view = view_of(node(8, 2), node(8, 4), node(8, 6))
     preferences = (prefer_headroom(3 * GIB), Constraint("node", Operator.NOT_IN, ("n1",), soft=True))
     assert view.place(TASK, preferences, 3, 0) == {"n2": 1, "n3": 2}
+
+
+def gpu_node(gpus: int = 4, **fields: object) -> dict:
+    """Return the report fields of an empty node with 4 cores and 4 GiB for each GPU."""
+    size = Resources(4000 * gpus, 4 * GIB * gpus, (("gpu", gpus),))
+    size += describe_gpus(Gpu(str(index), memory_bytes=40 * GIB) for index in range(gpus))
+    return {"capacity": size, "allocatable": size} | fields
+
+
+def with_gpus(cores: int, gib: int, gpus: int = 0) -> Resources:
+    return Resources(cores * 1000, gib * GIB, (("gpu", gpus),) if gpus else ())
+
+
+def part(cores: int, gpu_gib: int) -> Resources:
+    return with_gpu_need(with_gpus(cores, 1), GpuNeed(memory_bytes=gpu_gib * GIB))
+
+
+def place_singly(view: ClusterView, request: Resources, count: int) -> Counter:
+    placed = Counter()
+    for task in range(count):
+        for name in view.place(request, (), 1, 0):
+            view.claim((request, task), name, request)
+            placed[name] += 1
+    return placed
+
+
+@pytest.mark.parametrize("request_", [with_gpus(4, 1), with_gpus(1, 4), with_gpus(7, 1, 1), with_gpus(1, 7, 1)])
+def test_tasks_leave_cpu_and_memory_for_free_gpus(request_):
+    view = view_of(gpu_node(), gpu_node())
+    assert place_singly(view, request_, 2) == {"n1": 1, "n2": 1}
+    assert place_singly(view, with_gpus(3, 3, 1), 8).total() == 8 - 2 * request_.get("gpu")
+
+
+def test_tasks_within_the_share_of_their_gpus_fill_one_node():
+    assert len(place_singly(view_of(gpu_node(), gpu_node()), with_gpus(4, 4, 1), 4)) == 1
+
+
+def test_configured_reserve_replaces_the_default_one():
+    view = view_of(*[gpu_node(gpu_reserve=Resources(1000))] * 2)
+    assert sorted(place_singly(view, with_gpus(4, 1), 4).values()) == [1, 3]
+
+
+def test_reserve_covers_the_rest_of_a_shared_gpu():
+    view = view_of(gpu_node(1), gpu_node(2))
+    view.claim("part", "n1", part(1, 10))
+    assert view.place(with_gpus(1, 1), (), 1, 0) == {"n2": 1}
+
+
+def test_part_joins_a_shared_gpu_on_any_node_even_within_its_reserve():
+    view = view_of(gpu_node(1), gpu_node(4))
+    view.claim("part", "n2", part(10, 10))
+    assert view.place(part(1, 30), (), 1, 0) == {"n2": 1}
+    assert view.place(part(1, 31), (), 1, 0) == {"n1": 1}
+
+
+@pytest.mark.parametrize("request_", [with_gpus(4, 1, 1), with_gpus(6, 1, 1), part(1, 6), part(3, 20)])
+def test_gpu_array_is_placed_like_a_burst_of_single_tasks(request_):
+    for count in (2, 5, 9, 100):
+        view = view_of(gpu_node(2), gpu_node(4), gpu_node(8))
+        assert view.place(request_, (), count, 0) == place_singly(view, request_, count)
+
+
+def test_rejected_gpu_task_is_placed_after_a_release_that_frees_no_cpu():
+    view = view_of(gpu_node(1))
+    for request in (with_gpus(0, 0, 1), with_gpu_need(Resources(), GpuNeed(memory_bytes=30 * GIB))):
+        view.claim("first", "n1", request)
+        assert view.place(part(1, 20), (), 1, 0) == {}
+        view.release("first")
+        assert view.place(part(1, 20), (), 1, 0) == {"n1": 1}
