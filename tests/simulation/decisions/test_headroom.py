@@ -61,7 +61,8 @@ def test_service_is_placed_by_its_peak_after_a_shortage_and_after_a_restart(shel
 @with_shell
 def test_cpu_jobs_use_gpu_nodes_last_and_their_reserves_after_that(shell: Shell) -> None:
     gpus = {"extra": {"gpu": "2"}}
-    shell.start_cluster([host(1000, gpu_reserve_cpu_milli=1000, **gpus), host(2000, **gpus), host(16_000)])
+    reserving = [host(1000, gpu_reserve_cpu_milli=1000, **gpus), host(2000, gpu_reserve_cpu_milli=100, **gpus)]
+    shell.start_cluster([*reserving, host(16_000)])
     nodes = []
     for _ in range(3):
         job = shell.submit("--image", "busybox", "--cpu", 3, "--memory", "16M", "--", "idle")
