@@ -443,7 +443,7 @@ class _Reader:
         return details
 
     def _with_gpus(self, details: Details, allocated: str, requested: str) -> Details:
-        pattern = _GPUS if _GPUS.search(allocated) else _SHARDS
+        pattern = _GPUS if any(int(count) for _, count in _GPUS.findall(allocated)) else _SHARDS
         counts = {kind.lower(): int(number) for kind, number in pattern.findall(allocated)}
         amount: float = counts.get("") or sum(counts.values())
         if not amount:

@@ -34,6 +34,14 @@ def test_sharing_shortens_the_waits(fofoca: Fofoca, value: str, wait_s: float) -
     assert "pessimistic replay" in document["headline"]
 
 
+def test_recorded_shards_wait_longer_with_more_jobs(fofoca: Fofoca) -> None:
+    Path("dump").write_text(Path("dump").read_text().replace("gres/gpu=1", "gres/shard=5"))
+    Path("slurm.conf").write_text(Path("slurm.conf").read_text().replace("gpu:1", "gpu:1,shard:8"))
+    document = json.loads(fofoca(*COMPARE, "--growth", "20%", "--json").out)
+    change = document["figures"]["mean_wait_s"]
+    assert change["after"] > change["before"] == pytest.approx(5400, abs=200)
+
+
 def test_smaller_requests_allocate_fewer_cores(fofoca: Fofoca) -> None:
     change = json.loads(fofoca(*COMPARE, "--smaller-requests", "20%", "--json").out)["figures"]["utilisation"]
     assert change["after"] == pytest.approx(change["before"] / 2, rel=0.02)

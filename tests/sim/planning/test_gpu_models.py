@@ -46,7 +46,7 @@ def test_slices_go_only_to_their_jobs(tmp_path: Path, fast: JobCache | None) -> 
 
 
 def test_shards_are_fractions_of_a_gpu(tmp_path: Path) -> None:
-    scenario = site(tmp_path, "gpu:2,shard:12", "gres/shard=2", "gres/shard=6")
+    scenario = site(tmp_path, "gpu:2,shard:12", "gres/gpu=0,gres/shard=2", "gres/shard=6")
     assert [(job.gpus, job.gpu_amount) for job in scenario.source.workload.details] == [(1, 0.333), (1, 1)]
 
 

@@ -7,7 +7,7 @@ from math import inf
 import pytest
 from msgspec.structs import replace
 
-from scheduler.model.settings import Partition, Ranking, User
+from scheduler.model.settings import Partition, Preemption, PreemptMode, Ranking, User
 from sim.agents.many_homes import ManyHomesConfig
 from sim.errors import SimulationError
 from sim.planning.cluster import Cluster, NodeType
@@ -161,6 +161,14 @@ def test_slices_and_whole_gpus_keep_their_jobs_beside_parts() -> None:
     sliced = ANA._replace(gpu_model="1g.5gb")
     jobs = at_once(ANA.with_gpus(0.5), sliced, sliced, ANA, node=replace(ONE_GPU, slices={"1g.5gb": 3}))
     assert ends_s(jobs) == [100, 100, 100, 200]
+
+
+def test_preempted_parts_free_their_gpu_for_a_whole_request() -> None:
+    part = ANA.with_gpus(0.5)._replace(partition="low")
+    rows = [(0, 100, part, SMALL), (0, 100, part, SMALL), (10, 50, BEN._replace(partition="high"), SMALL)]
+    rule = Preemption(mode=PreemptMode.REQUEUE, run_min_s=0, patience_s=0)
+    tiers = [("partition/low", Partition(preemptible=True)), ("partition/high", Partition(tier=1))]
+    assert ends_s(scenario_of(rows)._replace(settings=[*tiers, ("preemption/default", rule)])) == [160, 160, 60]
 
 
 def test_engine_without_slowdown_refuses_shared_gpus() -> None:
