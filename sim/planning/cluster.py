@@ -288,14 +288,8 @@ def _node_types(kinds: Mapping[tuple[Resources, Labels], list[str]]) -> tuple[No
     """Return a node type for each list of nodes that have the same allocatable resources and labels."""
     node_types = []
     for (allocatable, labels), names in kinds.items():
-        node_type = NodeType(
-            name=names[0],
-            cpu=f"{allocatable.cpu_milli}m",
-            memory=allocatable.memory_bytes // MIB * MIB,
-            count=len(names),
-            labels=dict(labels),
-            names=tuple(names),
-        )
+        size = f"{allocatable.cpu_milli}m", allocatable.memory_bytes // MIB * MIB
+        node_type = NodeType(names[0], *size, count=len(names), labels=dict(labels), names=tuple(names))
         node_types.append(_with_gpus_of(node_type, allocatable))
     return tuple(node_types)
 
@@ -414,24 +408,21 @@ def format_types(types: Iterable[NodeType]) -> str:
 
 def format_rules(rules: SlurmRules) -> str:
     """Format the table `[slurm]` of a cluster file."""
-    fields = msgspec.structs.asdict(rules)
-    return "[slurm]\n" + "".join(f"{key} = {json.dumps(value, ensure_ascii=False)}\n" for key, value in fields.items())
+    return _table("[slurm]", msgspec.structs.asdict(rules))
 
 
 def _entry(kind: NodeType) -> str:
-    lines = ["[[node]]", f"name = {_text(kind.name)}", f"count = {kind.count}", f'cpu = "{kind.cpu_milli}m"']
-    lines.append(f"memory = {kind.memory_bytes}")
-    for key in ("gpus", "model", "models", "slices", "gpu_memory"):
-        if value := getattr(kind, key):
-            lines.append(f"{key} = {_text(value)}")
-    lines.append(f"labels = {_text(kind.labels)}")
-    if kind.names:
-        lines.append(f"names = [{', '.join(map(_text, kind.names))}]")
-    return "\n".join([*lines, ""])
+    fields = {"name": kind.name, "count": kind.count, "cpu": f"{kind.cpu_milli}m", "memory": kind.memory_bytes}
+    optional = "gpus", "model", "models", "slices", "gpu_memory", "labels", "names"
+    return _table("[[node]]", fields | {key: value for key in optional if (value := getattr(kind, key))})
+
+
+def _table(header: str, fields: Mapping[str, object]) -> str:
+    return f"{header}\n" + "".join(f"{key} = {_text(value)}\n" for key, value in fields.items())
 
 
 def _text(value: object) -> str:
-    """Format a TOML string, number or inline table. JSON escape sequences are also valid in TOML."""
+    """Format a TOML value. JSON escape sequences are also valid in TOML."""
     if isinstance(value, dict):
         return "{" + ", ".join(f"{_text(key)} = {_text(item)}" for key, item in sorted(value.items())) + "}"
     return json.dumps(value, ensure_ascii=False)

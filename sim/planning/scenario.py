@@ -113,7 +113,8 @@ class Scenario(NamedTuple):
 
     @property
     def _has_parts(self) -> bool:
-        return self.cluster is not None and any(map(attrgetter("gpu_milli"), self.source.workload.details))
+        has_gpus = self.cluster is not None and any(kind.gpus for kind in self.cluster.types)
+        return has_gpus and any(map(attrgetter("gpu_milli"), self.source.workload.details))
 
     @property
     def effective_settings(self) -> Settings:

@@ -17,6 +17,7 @@ RESOURCES = {
 """The unit of each resource, and its name in a sentence."""
 ROWS_MAX = 10
 ALL = "all", ""
+KINDS = "partition", "account"
 
 
 @dataclass(slots=True)
@@ -51,13 +52,11 @@ class Waste(NamedTuple):
         shares = (f"{use.utilisation:.0%} of the {RESOURCES[name][1]}{use.coverage}" for name, use in measured)
         sentences = [f"Of their allocations, jobs used {', '.join(shares)}."]
         resource = "gpu" if "gpu" in dict(measured) else measured[0][0]
-        accounts = {name: uses[resource] for name, uses in self._of_kind("account") if resource in uses}
-        if len(accounts) > 1:
-            name, use = max(accounts.items(), key=lambda pair: pair[1].measured - pair[1].used)
+        accounts = [(name, uses.get(resource, Use())) for name, uses in self._of_kind("account")]
+        name, use = max(accounts, key=lambda pair: pair[1].measured - pair[1].used, default=("", Use()))
+        if use.used < use.measured and use.allocated < total[resource].allocated:
             share = f"{use.allocated / total[resource].allocated:.0%} of the {RESOURCES[resource][0]}"
-            sentences.append(
-                f"Account {name} leaves most unused, with {share} at a utilisation of {use.utilisation:.0%}."
-            )
+            sentences.append(f"Account {name} wastes most, with {share} at a utilisation of {use.utilisation:.0%}.")
         return [*sentences, f"{self.assumption[0].upper()}{self.assumption[1:]}."] if self.assumption else sentences
 
     def tables(self) -> list[tuple[str, list[str], list[list[str]]]]:
@@ -67,31 +66,28 @@ class Waste(NamedTuple):
         total = self.groups[ALL]
         resources = [name for name in RESOURCES if name in total]
         groups = [("all jobs", total)]
-        for kind in ("partition", "account"):
-            ranked = sorted(
-                self._of_kind(kind),
-                key=lambda pair: -max(use.allocated / total[name].allocated for name, use in pair[1].items()),
-            )
-            groups += [(f"{kind} {name}", uses) for name, uses in ranked[:ROWS_MAX]]
+        for kind in KINDS:
+            groups += [(f"{kind} {name}", uses) for name, uses in self._of_kind(kind)[:ROWS_MAX]]
         rows = [[label, *(cell for name in resources for cell in _cells(uses.get(name)))] for label, uses in groups]
-        return [
-            ("Allocated and used", ["", *(text for name in resources for text in (RESOURCES[name][0], "used"))], rows)
-        ]
+        columns = [text for name in resources for text in (RESOURCES[name][0], "used")]
+        return [("Allocated and used", ["", *columns], rows)]
 
     def document(self) -> dict[str, Any]:
-        def figures(uses: dict[str, Use]) -> dict[str, Any]:
-            return {
-                name: asdict(use) | {"used": use.used if use.measured else None, "utilisation": use.utilisation}
-                for name, use in uses.items()
-            }
-
-        groups = {
-            f"{kind}s": {name: figures(uses) for name, uses in self._of_kind(kind)} for kind in ("partition", "account")
-        }
-        return {"all": figures(self.groups.get(ALL, {})), **groups, "assumed": self.assumption}
+        groups = {f"{kind}s": {name: _figures(uses) for name, uses in self._of_kind(kind)} for kind in KINDS}
+        return {"all": _figures(self.groups.get(ALL, {})), **groups, "assumed": self.assumption}
 
     def _of_kind(self, wanted: str) -> list[tuple[str, dict[str, Use]]]:
-        return [(name, uses) for (kind, name), uses in self.groups.items() if kind == wanted and name]
+        """Return the named groups of a kind, starting with the largest share of any resource."""
+        groups = ((name, uses) for (kind, name), uses in self.groups.items() if kind == wanted and name)
+        total = self.groups.get(ALL, {})
+        return sorted(groups, key=lambda pair: -max(use.allocated / total[k].allocated for k, use in pair[1].items()))
+
+
+def _figures(uses: dict[str, Use]) -> dict[str, dict[str, float | None]]:
+    return {
+        name: asdict(use) | {"used": use.used if use.measured else None, "utilisation": use.utilisation}
+        for name, use in uses.items()
+    }
 
 
 def _cells(use: Use | None) -> tuple[str, str]:
@@ -109,10 +105,8 @@ def waste_of(scenario: Scenario) -> Waste:
     for index, run_s in enumerate(work.run_s):
         job = work.details_of(index)
         usage = work.usage[index] if work.usage else UNMEASURED
-        amounts = [
-            ("cpu", job.cpu_milli / 1000 or work.needs[index], usage.cpu),
-            ("memory", job.memory_mib / 1024, usage.memory),
-        ]
+        cores = job.cpu_milli / 1000 or work.needs[index]
+        amounts = [("cpu", cores, usage.cpu), ("memory", job.memory_mib / 1024, usage.memory)]
         if job.gpus and not SLICE.fullmatch(job.gpu_model):
             peak_mib = usage.gpu_memory_mib
             mib = job.gpu_memory_mib or sizes.smallest_mib(job, peak_mib or 0) * job.gpu_amount / job.gpus

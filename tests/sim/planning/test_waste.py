@@ -88,7 +88,7 @@ def test_waste_is_reported_by_account_with_the_measured_share(tmp_path: Path) ->
     assert waste.sentences() == [
         "Of their allocations, jobs used 25% of the CPU time, 63% of the GPU time (75% measured), 37% of the GPU "
         "memory at their peak (75% measured).",
-        "Account idle leaves most unused, with 25% of the GPU hours at a utilisation of 10%.",
+        "Account idle wastes most, with 25% of the GPU hours at a utilisation of 10%.",
     ]
     ((_, _, table),) = waste.tables()
     assert table[-1] == ["account new", "4", "25%", "8", "unknown", "1", "unknown", "80", "unknown"]
@@ -108,3 +108,8 @@ def test_history_without_measurements_has_no_report(tmp_path: Path) -> None:
     source.workload.usage = [JobUsage()]
     waste = waste_of(Scenario(source))
     assert (waste.sentences(), waste.tables()) == ([], [])
+
+
+def test_no_account_is_named_if_none_is_known_to_waste(tmp_path: Path) -> None:
+    source = read(tmp_path, job(1, 2, account="new"), job(2, account="busy"), step("2.0", 100, "8G"))
+    assert len(waste_of(Scenario(source, Cluster((A100,)))).sentences()) == 1
