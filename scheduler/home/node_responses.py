@@ -23,6 +23,7 @@ from scheduler.home.restart_policy import RestartPolicy
 from scheduler.home.task_actions import HomeComponent, TaskActions
 from scheduler.home.task_ranges import HomeRanges
 from scheduler.model.condition import AWAITING_GANG, NO_CONDITION, Condition
+from scheduler.model.formatting import format_duration
 from scheduler.model.job import OnLost
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.messages import (
@@ -195,16 +196,12 @@ class NodeResponses(HomeComponent):
         if is_current and condition.activity == AWAITING_GANG:
             member_is_ready(fx, job, id_.index)
         # Only a warning that this home had received earlier has certainly reached the owner.
-        if (
-            is_current
-            and old.idleness
-            and old.idleness.cancel_s
-            and condition.idleness
-            and condition.idleness.is_overdue
-        ):
+        idleness = condition.idleness
+        if is_current and idleness and idleness.is_overdue and old.idleness and old.idleness.cancel_s:
             element = job.spec.element_of(id_.index)
             positions = job.select_positions(((element, element),)) if job.spec.array is not None else ()
-            self._cancel(fx, job, f"cancelled for idleness: {condition.idleness.text}", positions)
+            reason = f"{idleness.text}, and for {format_duration(idleness.cancel_s)} after the notice"
+            self._cancel(fx, job, reason, positions)
 
     def on_ended(self, fx: Effects, node: str, ended: Ended) -> None:
         """Record the result of a current attempt, and acknowledge it unless the job belongs to another ledger."""

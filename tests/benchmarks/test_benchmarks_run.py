@@ -155,6 +155,7 @@ def test_purchase_benchmark_runs(tmp_path):
         "overcommit/predicted_finish.py",
         "overcommit/real_node.py",
         "sim/check_pyss.py",
+        "site/gpu_readings.py",
         "site/idle_agent.py",
     ],
 )

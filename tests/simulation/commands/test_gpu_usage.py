@@ -174,7 +174,7 @@ def test_only_the_idle_element_is_cancelled_after_its_notice(shell: Shell, gpus:
     assert notice.endswith("the task is cancelled 1m after this notice")
     shell.advance(20)
     assert len(shell.running(job)) == 1
-    assert "cancelled for idleness: GPU 1 of n1" in shell.output(f"fofoca job show {job}")
+    assert "GPU 1 of n1 idle for over 30s, and for 1m after the notice" in shell.output(f"fofoca job show {job}")
 
 
 @pytest.mark.parametrize("interruption", ["busy", "unknown", "frozen", "agent", "home"])
