@@ -107,7 +107,7 @@ def read_sysfs(device: DeviceInstance) -> Gpu:
         device.uuid,
         0,
         "",
-        memory_bytes=_number(directory, "mem_info_vram_total"),
+        memory_bytes=device.memory_bytes,
         utilization_percent=_number(directory, "gpu_busy_percent"),
         used_memory_bytes=_number(directory, "mem_info_vram_used"),
         power_milliwatts=microwatts and microwatts // 1000,

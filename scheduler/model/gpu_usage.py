@@ -73,7 +73,7 @@ def combine(parts: Iterable[GpuUsage | None]) -> GpuUsage | None:
 
 def combine_measured(tasks: Iterable[GpuUsage | None]) -> GpuUsage | None:
     """Return the usage of independent tasks together, without those that ended before their first reading."""
-    return combine(usage for usage in tasks if usage is not None and usage != GpuUsage(usage.gpus))
+    return combine(usage for usage in tasks if usage and usage != GpuUsage(usage.gpus, size_bytes=usage.size_bytes))
 
 
 def from_document(document: object) -> GpuUsage | None:

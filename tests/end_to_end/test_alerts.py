@@ -79,7 +79,7 @@ def test_full_cluster_or_broken_user_program_does_not_page_the_operator(fofoca: 
         queried_metrics = re.findall(
             r"\bfofoca_[a-z_]+", (RULES / "fofoca.rules.yml").read_text() + DASHBOARD.read_text()
         )
-        assert set(queried_metrics) <= names(scrape(nodes))
+        assert set(queried_metrics) - names(scrape(nodes)) == {"fofoca_node_gpu_utilization_ratio"}  # It has no GPU.
     finally:
         fofoca("lab", "down")
 

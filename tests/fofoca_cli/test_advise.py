@@ -4,7 +4,11 @@ import json
 from collections.abc import Callable
 from typing import Any
 
+import pytest
+
 from fofoca.transport.agents import ApiResponse
+from node.agent.notify.advice import gpu_advice
+from scheduler.model.gpu_usage import GpuUsage
 
 MIB = 1 << 20
 ROW = {
@@ -51,3 +55,32 @@ def test_service_with_an_instance_on_a_missing_node_is_not_resized(fofoca: Calla
     agent.prepare("GET", "/v1/services/api", {"instances": [{"node": "n1"}, {"node": "n3"}]})
     assert "api was not updated: its usage on n3 is unknown" in fofoca("advise", "--apply").err
     assert {method for method, _, _ in agent.requests} == {"GET"}
+
+
+def test_running_job_gets_gpu_advice_after_an_hour(fofoca: Callable[..., Any], agent: Any) -> None:
+    gpu = {"gpus": 6, "utilization": 0.1}
+    row = {**ROW, "ask_cpu_milli": 2000, "ask_memory_bytes": 4096 * MIB, "gpu": gpu, "gpus": 2, "gpu_part_bytes": 0}
+    agent.prepare("GET", "/v1/advice", [row, {**row, "ask_cpu_milli": None}])
+    (line,) = fofoca("advise").out.splitlines()
+    assert line.startswith("3001 api: requested 2 GPUs but kept them 10% busy")
+
+
+@pytest.mark.parametrize(
+    ("gpus", "part_gib", "utilization", "peak_gib", "expected"),
+    [
+        (1, 0, 0.2, 8, "--gpu-memory 10G instead"),
+        (1, 0, 0.2, 0.1, "--gpu-memory 1G instead"),
+        (1, 0, 0.5, 8, ""),
+        (1, 0, 0.2, 33, ""),
+        (1, 0, None, 8, ""),
+        (1, 0, 0.2, None, ""),
+        (1, 0, 0, 0, "did not use its GPUs"),
+        (0, 0, 0, 0, ""),
+        (2, 0, 0.9, 8, ""),
+        (0, 16, 0.9, 8, ""),
+        (0, 17, 0.9, 8, "--gpu-memory 10G would be enough"),
+    ],
+)
+def test_gpu_advice_needs_a_large_and_proven_gain(gpus, part_gib, utilization, peak_gib, expected):
+    usage = GpuUsage(1, utilization, peak_gib and int(peak_gib * 2**30), size_bytes=80 << 30)
+    assert [expected in line for line in gpu_advice(usage, gpus, part_gib << 30)] == ([True] if expected else [])

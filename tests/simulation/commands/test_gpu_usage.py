@@ -8,9 +8,12 @@ import pytest
 
 from node.agent.notify import mail
 from node.host.devices import nvidia_driver
+from node.host.devices.nvidia_driver import GpuProcess
+from tests.node.containers.runtime.fake_runtime import pid_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.commands.test_gpu_health import Gpus, gpus
+from tests.simulation.support.archives import HOST, run_jobs, segment_files
 from tests.waiting import eventually
 
 __all__ = ["gpus"]
@@ -41,6 +44,10 @@ def tres(shell: Shell, command: str) -> dict[str, str]:
     return dict(pair.split("=") for pair in shell.output(command).split()[-1].split(","))
 
 
+def metrics(shell: Shell) -> str:
+    return str(shell.call(shell.cluster.request, "n1", "GET", "/metrics").text)
+
+
 def history(shell: Shell) -> dict[str, str]:
     return next(csv.DictReader(shell.output("fofoca job history").splitlines()))
 
@@ -56,6 +63,7 @@ def test_every_report_shows_the_usage_of_two_gpus(shell: Shell, gpus: Gpus, monk
     assert "gpu 2/2, gpu use 40% 12G" in other.output("fofoca top --once")
     assert re.search(r"2/2 +40% 12G", other.output("fofoca top --once --wide"))
     assert other.api().get_node("n1").json()["gpu_load"]["power_watts"] == 400
+    assert "fofoca_node_gpu_utilization_ratio 0.4\n" in metrics(shell)
     assert "GPUs of running tasks: 40% busy, peak 10G" in other.run(f"fofoca job show {job}").err
     assert tres(other, f"sstat -anP -j {job} -o TRESUsageInAve")["gres/gpuutil"] == "80"
     use(gpus, 0, 60, gib=1, watts=300)
@@ -86,6 +94,7 @@ def test_unknown_values_are_blank(shell: Shell, gpus: Gpus) -> None:
     shell.advance(100)
     finish(shell, job)
     assert shell.api().get_node("n1").json()["gpu_load"] is None
+    assert "_gpu_" not in metrics(shell)
     assert "gres/" not in shell.output(f"sacct -nP -j {job} -o TRESUsageInTot")
     assert shell.output(f"sacct -nXP -j {job} -o JobID,ConsumedEnergy") == f"{job}|"
     assert "GPU" not in shell.output(f"seff {job}")
@@ -119,6 +128,25 @@ def test_ranks_of_a_gang_are_added_up(shell: Shell, gpus: Gpus) -> None:
     shell.advance(10)
     usages = [tres(shell, f"sacct -nP -j {job} -o TRESUsageIn{which}") for which in ("Ave", "Tot")]
     assert [(usage["gres/gpuutil"], usage["gres/gpumem"]) for usage in usages] == [("70", "4096M"), ("140", "8192M")]
+
+
+@with_shell
+def test_parts_count_their_own_processes_and_reach_the_archive(shell: Shell, gpus: Gpus) -> None:
+    shell.start_cluster([HostSpec(config={**gpus.host.config, **HOST.config})])
+    use(gpus, 0, 80, gib=30, watts=400)
+    gpus.set(0, processes=())
+    jobs = [shell.submit("--image", "busybox", "--gpu-memory", "35G", "--", "serve") for _ in range(2)]
+    pids = [pid_of(f"{job}.0.1") for job in jobs]
+    gpus.set(0, processes=(GpuProcess(pids[0], 8 * GIB, 60), GpuProcess(pids[1], 22 * GIB, 20)))
+    shell.advance(100)
+    finish(shell, jobs[0])
+    assert "requested 35G of GPU memory but used 8G: --gpu-memory 10G" in shell.output(f"fofoca job advise {jobs[0]}")
+    shell.call(run_jobs, shell.cluster, "n1")
+    assert segment_files(shell.cluster, "n1")
+    row = history(shell)
+    assert row["job"] == str(jobs[0])
+    assert (row["gpu_utilization"], row["gpu_part"], row["gpu_part_bytes"]) == ("0.6", "0.25", str(35 * GIB))
+    assert int(row["gpu_energy_joules"]) / float(row["run_s"]) == pytest.approx(300, abs=1)
 
 
 def notices(shell: Shell, job: int) -> list[str]:
