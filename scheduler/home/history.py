@@ -159,7 +159,9 @@ def _make_row(
     earlier = [old.result for old in task.previous if old is not last and old.result and old.result.run_s]
     first_start_unix_s = (earlier[0] if earlier else result).started_unix_s
     own = job.with_task_size(spec, index) if job.row_sizes is not None else spec
-    part_bytes, part = _gpu_part(own, result.gpu and result.gpu.size_bytes) if own.has_gpu_part else (None, None)
+    part_bytes, part = (
+        _gpu_part(own, result.gpu.size_bytes if result.gpu else None) if own.has_gpu_part else (None, None)
+    )
     types = [name.removeprefix(f"{GPU}/") for name, _ in own.request.extra if name.startswith(f"{GPU}/")]
     return EndedTask(
         job=job.id,
