@@ -379,9 +379,11 @@ def describe_pessimistic(comparison: ClusterComparison) -> list[str]:
         return []
     work = comparison.workload
     costs = worst.after.costs
+    premises = ["CPU demand comes in bursts and memory peaks last the whole run"] * worst.future.overcommits
+    premises += ["jobs on one GPU always delay each other"] * worst.future.shares_gpus
     evictions = f", with {costs.evictions:,} {pluralize('eviction', costs.evictions)}" if costs.evictions else ""
     sentences = [
-        "In a pessimistic replay, where CPU demand comes in bursts and memory peaks last the whole run, the mean time "
+        f"In a pessimistic replay, where {' and '.join(premises)}, the mean time "
         f"to finish is {format_wait(worst.figures['mean_finish_s'].after)}{evictions}.",
         *worst.lost.sentences("That replay")[:1],
     ]
@@ -392,7 +394,7 @@ def describe_pessimistic(comparison: ClusterComparison) -> list[str]:
             f"It gives {count_jobs(partial)} with incomplete usage their full requests. To narrow this, {advice}.",
         ]
     if worst.lost.jobs or costs.evictions:
-        sentences.append("No export shows when jobs use their resources, so try the ratio on a few nodes first.")
+        sentences.append("No export shows when jobs use their resources, so try the change on a few nodes first.")
     return sentences
 
 

@@ -1,18 +1,19 @@
 """Forecast the changes that could replace a purchase, and find the nodes that each would still need."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 
 from msgspec.structs import replace
 
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.settings import Partition
 from sim.planning.cluster import Cluster, with_ratios
-from sim.planning.compare import ClusterComparison, compare_once
+from sim.planning.compare import compare_once
 from sim.planning.fleet_search import Fleet
-from sim.planning.loads import MEMORY, Demand
+from sim.planning.loads import CPU, MEMORY, RESOURCES, Demand, Load
 from sim.planning.scenario import Scenario
-from sim.planning.thrift import with_shared_gpus, with_smaller_requests
-from sim.planning.verdict import harm_of, pessimistic_harm_of
+from sim.planning.thrift import Sharing, with_shared_gpus, with_smaller_requests
+from sim.planning.verdict import GAIN_MIN, harm_of, pessimistic_harm_of
 from sim.purchase.causes import without_limits
 from sim.purchase.draws import can_replay
 from sim.purchase.forecasts import Trial
@@ -47,7 +48,9 @@ def find_alternatives(study: Study, fleet: Fleet, margin: float | None) -> list[
     # The fast queue cannot simulate jobs that slow each other down.
     savings = [
         next(filter(None, (_saving(study, *change, fleet, margin) for change in variants)), None)
-        for variants in (_savings(study.future.scenario) if study.is_thorough else ())
+        for variants in (
+            _savings(study.future.scenario, study.forecaster.demand.loads(scenario, {})) if study.is_thorough else ()
+        )
     ]
     return [*filter(None, savings), *policies]
 
@@ -68,15 +71,24 @@ def _policy_changes(scenario: Scenario) -> Iterator[tuple[str, Scenario]]:
         yield "Have users request exact time limits", scenario._replace(clairvoyant=True)
 
 
-def _savings(scenario: Scenario) -> Iterator[list[tuple[str, Scenario]]]:
+def _savings(scenario: Scenario, loads: Sequence[Load]) -> Iterator[list[tuple[str, Scenario]]]:
     """Yield the variants of each change that puts idle allocations to use, starting with the boldest one."""
-    for name, change in ("Share GPUs", with_shared_gpus), ("Have users request what they use", with_smaller_requests):
+    changes: dict[str, Callable[[Scenario], Scenario]] = {
+        "Share GPUs between users": partial(with_shared_gpus, sharing=Sharing(all_users=True)),
+        "Have users request what they use": with_smaller_requests,
+    }
+    for name, change in changes.items():
         own = scenario._replace(source=scenario.source._replace(bad=Findings(name)))  # It collects the assumptions.
         if (changed := change(own)) is not own:
             yield [(name, changed)]
+    scarcest = {
+        load.partition: load.resource for load in sorted(loads, key=lambda load: load.share)
+    }.values() or RESOURCES
     if (use := cpu_use(scenario.source.workload)) is not None:
-        yield [_overcommit(scenario, "CPU", factor) for factor in (BOLD, CAUTIOUS) if factor * use < 1]
-        if scenario.source.knows_memory:
+        yield [
+            _overcommit(scenario, "CPU", factor) for factor in (BOLD, CAUTIOUS) if factor * use < 1 and CPU in scarcest
+        ]
+        if scenario.source.knows_memory and MEMORY in scarcest:
             yield [_overcommit(scenario, MEMORY, CAUTIOUS)]
 
 
@@ -94,49 +106,50 @@ def _overcommit(scenario: Scenario, label: str, factor: float) -> tuple[str, Sce
 
 def _saving(study: Study, name: str, changed: Scenario, fleet: Fleet, margin: float | None) -> Alternative | None:
     """Return the forecast and the pessimistic case of a change to the jobs or nodes, unless the change does harm."""
-    forecaster = study.forecaster
-
-    def trial_of(label: str, scenario: Scenario) -> Trial:
-        demand = Demand(ample_cluster(scenario, study.expansion), study.periods.edges_s[-1])
-        return study.draw(label, study.future._replace(scenario=scenario), study.method)._replace(demand=demand)
-
-    trial = trial_of(name, changed)
+    demand = Demand(ample_cluster(changed, study.expansion), study.periods.edges_s[-1])
+    trial = study.draw(name, study.future._replace(scenario=changed), study.method)._replace(demand=demand)
     if not changed.has_contention:
         return _forecast(study, name, trial, fleet, margin)
-
-    def comparison_on(nodes: Fleet) -> ClusterComparison:
-        sides = (
-            forecaster.bought(side.future, nodes)[0].with_workload(side.draws[0].work) for side in (study.trial, trial)
-        )
-        return compare_once(*sides)
-
-    comparison = comparison_on(study.nothing)
-    # Sharing is each user's choice, so its pessimistic case informs the reader. A ratio applies to all jobs.
-    if harm_of(comparison) or (changed.overcommits and pessimistic_harm_of(comparison)):
-        return None
+    trial = trial.first_draws(1)  # Jobs that slow each other down need the slow queue.
     alternative = _forecast(study, name, trial, fleet, margin)
     if alternative.purchase is None:
         return alternative
-    nodes = tuple(
-        max(0, alternative.purchase.add.get(offer.node.name, 0) - study.request.spare) for offer in study.request.offers
+    add = alternative.purchase.add
+    nodes = tuple(max(0, add.get(offer.node.name, 0) - study.request.spare) for offer in study.request.offers)
+    sides = (
+        study.forecaster.bought(side.future, nodes)[0].with_workload(side.draws[0].work)
+        for side in (study.trial, trial)
     )
-    worst = trial_of(f"{name}, pessimistic", changed._replace(is_pessimistic=True)).first_draws(1)
-    harm = pessimistic_harm_of(comparison_on(nodes) if any(nodes) else comparison)
-    return alternative._replace(pessimistic=forecaster.get(worst, nodes).forecast, pessimistic_harm=harm)
+    comparison = compare_once(*sides)
+    # Sharing is each user's choice, so its pessimistic case informs the reader. A ratio applies to all jobs.
+    if harm_of(comparison) or (changed.overcommits and pessimistic_harm_of(comparison)):
+        return None
+    future = trial.future._replace(scenario=changed._replace(is_pessimistic=True))
+    worst = study.forecaster.get(trial._replace(name=f"{name}, pessimistic", future=future), nodes).forecast
+    return alternative._replace(pessimistic=worst, pessimistic_harm=pessimistic_harm_of(comparison))
 
 
 def _forecast(study: Study, name: str, trial: Trial, fleet: Fleet, margin: float | None) -> Alternative:
     """Return the waits without a purchase, and the part of `fleet` that meets the targets together with the change."""
     forecaster = study.forecaster
-    first = forecaster.get(trial.first_draws(1), study.nothing).forecast
-    has_effect = first.score < forecaster.get(study.trial.first_draws(1), study.nothing).forecast.score
+    plain = study.trial.first_draws(len(trial.draws))
+    first, before = (forecaster.get(side.first_draws(1), study.nothing).forecast for side in (trial, plain))
+    waits_s = zip(study.metrics, first.waits_s, before.waits_s, strict=True)
+    relieved = {metric.partition for metric, new_s, old_s in waits_s if new_s < (1 - GAIN_MIN) * old_s}
     strict = trial.with_more_demand(margin or 0.0)
     needed = None
-    if has_effect or margin is None:  # Otherwise, only the different ways to add a margin would save nodes.
-        if first.score.met and all(forecaster.get(test, study.nothing).is_confident for test in (trial, strict)):
-            needed = study.nothing
-        elif has_effect and any(fleet) and study.request.targets:
-            needed = study.search.trimmed(strict, fleet)
+    may_suffice = first.score.met and (relieved or margin is None)
+    if may_suffice and all(forecaster.get(test, study.nothing).is_confident for test in (trial, strict)):
+        needed = study.nothing
+    elif relieved and study.request.targets:
+        named = relieved - {""}
+        offers = enumerate(study.request.offers)
+        kinds = [kind for kind, offer in offers if not (named and offer.partitions) or named & set(offer.partitions)]
+        # This test of the margin differs from that of the recommendation, so only the change's own saving counts.
+        without = study.search.trimmed(plain.with_more_demand(margin or 0.0), fleet, kinds)
+        trimmed = study.search.trimmed(strict, without, kinds)
+        if trimmed != without:
+            needed = tuple(count - old + new for count, old, new in zip(fleet, without, trimmed, strict=True))
     forecast = first._replace(score=first.score._replace(met=needed == study.nothing))
     findings = trial.future.scenario.source.bad
     purchase = None if needed is None else study.purchase(trial, needed)

@@ -4,11 +4,12 @@ The order in which purchases are tried depends only on the cluster and the offer
 accepts fewer purchases therefore never gets a cheaper answer, even where an additional node lengthens a simulated wait.
 """
 
+from bisect import bisect_left
 from collections.abc import Callable, Sequence
 from math import ceil
 from typing import NamedTuple
 
-from sim.planning.fleet_search import PROGRESS, Fleet, FleetSearch, Score
+from sim.planning.fleet_search import PROGRESS, Fleet, FleetSearch, Score, with_count
 from sim.purchase.forecasts import Forecaster, Trial
 from sim.purchase.options import slightly_smaller
 from sim.purchase.outlook import Outlook
@@ -98,10 +99,20 @@ class PurchaseSearch:
         """Return the cheapest purchase that meets the targets on the history as a whole."""
         return self._cheapest(self._search_for(trial, on_whole_history))
 
-    def trimmed(self, trial: Trial, fleet: Fleet) -> Fleet | None:
-        """Return the part of a fleet that reaches the confidence, or None if even the whole fleet does not."""
-        search = self._search_for(trial, lambda outlook: outlook.score._replace(met=outlook.is_confident))
-        return search.trim(fleet) if search.score(fleet).met else None
+    def trimmed(self, trial: Trial, fleet: Fleet, kinds: Sequence[int]) -> Fleet:
+        """Remove nodes of some types from a fleet for as long as it reaches the confidence."""
+
+        def fails(smaller: Fleet) -> bool:
+            return (
+                bool(self._forecaster.exclusion(trial, smaller))
+                or not self._forecaster.get(trial, smaller).is_confident
+            )
+
+        trimmed = fleet
+        for kind in sorted(kinds, key=lambda kind: -fleet[kind] * self._request.offers[kind].node.price):
+            steps = [with_count(trimmed, kind, count) for count in range(fleet[kind], -1, -1)]
+            trimmed = steps[bisect_left(steps, True, lo=1, key=fails) - 1]
+        return trimmed
 
     def for_period(self, trial: Trial, period: int, candidates: Sequence[Fleet]) -> Fleet | None:
         """Return a small purchase that meets the targets in one period. The search begins with the candidates."""

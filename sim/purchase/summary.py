@@ -151,13 +151,14 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"The cluster then has {plural(total, 'node')}.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
-    lines += [*plan.waste.sentences(), *_alternatives(plan), *_trend_cautions(plan)]
+    lines += [*plan.waste.sentences(), *_trend_cautions(plan)]
     if best.add:
         lines += _busy_periods(plan)
     opening = "With the purchase and" if best.add else "With"
     lines.append(f"{opening} {describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
     lines += _chance(plan)
+    lines += _alternatives(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
         unspent = round(request.budget - best.cost, 2)

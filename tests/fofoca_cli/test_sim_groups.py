@@ -212,13 +212,13 @@ def test_plan_shows_that_sharing_needs_fewer_nodes(fofoca: Fofoca) -> None:
     write(burst("gres/gpumem=4G,gres/gpuutil=20"), burst("gres/gpumem=40G,gres/gpuutil=95"))
     command = f"{PLAN} --target max_wait<1h"
     _, plan = run(fofoca, command)
-    sharing = next(other for other in plan["alternatives"] if other["change"] == "Share GPUs")
+    sharing = next(other for other in plan["alternatives"] if other["change"] == "Share GPUs between users")
     assert (plan["recommendation"]["add"], sharing["purchase"]["add"]) == ({"gpu": 3}, {"gpu": 2})
     assert sharing["purchase"]["meets_targets"]
     assert sharing["pessimistic"]["waits"]
     text = " ".join(fofoca("sim", *command.split()).out.split())
     assert text.index("Of their allocations, jobs used") < text.index(
-        "With fewer nodes: Share GPUs, and buy 2 gpu nodes for 120."
+        "With fewer nodes: Share GPUs between users, and buy 2 gpu nodes for 120."
     )
     assert "In a pessimistic replay, the longest wait is" in text
 
