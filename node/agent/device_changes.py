@@ -57,7 +57,9 @@ class DeviceChanges:
     def _report_xid(self, gpu: DeviceInstance, xid: int) -> None:
         text = f"{GPU} {gpu.index} of {self._node} reported Xid {xid}"
         if xid in PROGRAM_FAULTS:
-            text += f", which usually means {PROGRAM_FAULTS[xid]} in the program"
+            is_shared = len(self._grants.holders_of(GPU, gpu)) > 1  # The driver does not name the process.
+            program = "one of the programs that share it" if is_shared else "the program"
+            text += f", which usually means {PROGRAM_FAULTS[xid]} in {program}"
         if not self._notify_tasks(gpu, text, is_fatal=False):
             self._emit([Notice(NoticeKind.DEVICE_ERROR, text, node=self._node)])
 

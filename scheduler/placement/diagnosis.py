@@ -10,8 +10,9 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from scheduler.model.formatting import pluralize
+from scheduler.model.gpus import GPU
 from scheduler.model.job import Constraint
-from scheduler.model.resources import Resources, format_amount
+from scheduler.model.resources import GPU_MEMORY, GPU_SHARE, Resources, format_amount
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.fit import Shortage, first_unmet, fits, shortages
 from scheduler.placement.memory_need import peak_in, required_free
@@ -38,14 +39,17 @@ class ExhaustedDimension(msgspec.Struct, frozen=True):
     nodes: int
     never: int
     """The number of those nodes that could not run the task even when empty."""
+    withdrawn: int = 0
+    """The number of such devices that those nodes have withdrawn."""
 
     def describe(self, nodes: int) -> str:
         """Describe the shortage for users. `nodes` is the total number of nodes."""
         need, free = (format_amount(self.dimension, value) for value in (self.need, max(0, self.most_free)))
         never = f", and {self.never} of those nodes could never fit the task" if self.never else ""
+        withdrawn = f", {self.withdrawn} withdrawn" if self.withdrawn else ""
         return (
             f"insufficient {self.dimension} on {self.nodes} of {nodes} nodes (requested {need}, at most {free} "
-            f"free){never}"
+            f"free{withdrawn}){never}"
         )
 
 
@@ -99,6 +103,7 @@ class Diagnosis:
         self._reserved = reserved
         self._constraints = constraints
         self._short: dict[str, list[tuple[Shortage, bool]]] = {}
+        self._withdrawn = Counter[str]()
         self._disabled: dict[tuple[str, str], tuple[int, list[str]]] = {}
         self.nodes = self.able = self.fitting = 0
         self.large_enough = 0
@@ -159,6 +164,9 @@ class Diagnosis:
             never_fits = shortage.dimension in limits
             self.largest[shortage.dimension] = max(self.largest.get(shortage.dimension, 0), largest)
             self._short.setdefault(shortage.dimension, []).append((shortage, never_fits))
+            if node.report is not None and node.report.withdrawn:
+                resource = GPU if shortage.dimension in (GPU_MEMORY, GPU_SHARE) else shortage.dimension
+                self._withdrawn[shortage.dimension] += dict(node.report.withdrawn).get(resource, 0)
         if not lasting:
             self.able += 1
             self.large_enough += 1
@@ -202,7 +210,9 @@ class Diagnosis:
             first, _ = shortfalls[0]
             most_free = max(short.free for short, _ in shortfalls)
             too_small = sum(never for _, never in shortfalls)
-            dimensions.append(ExhaustedDimension(name, first.need, most_free, len(shortfalls), too_small))
+            dimensions.append(
+                ExhaustedDimension(name, first.need, most_free, len(shortfalls), too_small, self._withdrawn[name])
+            )
         return tuple(sorted(dimensions, key=lambda dimension: -dimension.never))
 
 

@@ -23,7 +23,7 @@ TIMEOUT_S = 30.0
 CLOSED_INTERVAL_S = 20.0
 CLOSED_INTERVAL_MAX_S = 600.0
 CPU_SHARE_MAX = 0.008
-"""The part of a core that repeated starts of the child may use. Slower starts lengthen the interval."""
+"""The part of a core that repeated starts of the child may use while no task has a GPU."""
 UNLISTED = "the driver does not list it"
 _USAGE_FIELDS = ("utilization_percent", "used_memory_bytes", "power_milliwatts", "energy_millijoules", "processes")
 
@@ -120,7 +120,7 @@ class NvidiaDriver:
             self.view = (self.view or DriverView()).after(reading)
         if not was_open:
             interval_s = min(max(CLOSED_INTERVAL_S, reading.cpu_s / CPU_SHARE_MAX), CLOSED_INTERVAL_MAX_S)
-            self._due_s = trio.current_time() + interval_s
+            self._due_s = trio.current_time() + (CLOSED_INTERVAL_S if is_in_use else interval_s)
         if not is_in_use or reading.error or (self.view and any(gpu.failure for gpu in self.view.gpus.values())):
             self.close()
         return reading.xids

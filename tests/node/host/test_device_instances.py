@@ -311,3 +311,12 @@ def test_only_compute_libraries_are_required(
 def test_cdi_file_may_have_a_byte_order_mark(tmp_path: Path, encoding: str) -> None:
     (tmp_path / "fpga.json").write_text('{"kind": "example.com/fpga", "devices": [{"name": "0"}]}', encoding)
     assert list(read_kinds([tmp_path])["example.com/fpga"].devices) == ["0"]
+
+
+async def test_check_does_not_wait_on_a_node_without_devices(autojump_clock: object) -> None:
+    async def apply(*_: object) -> None: ...
+
+    watch = DeviceWatch({"gpu": "2"}, find=False)
+    await watch.run(apply, lambda _: True)
+    with trio.fail_after(1):
+        await watch.check()

@@ -9,9 +9,11 @@ from pathlib import Path
 import psutil
 import pynvml
 import pytest
+import trio
 
 from node.containers.allocations.resources.device_grants import DeviceGrants
 from node.containers.runtime.spec import ContainerSpec
+from node.host.device_watch import DeviceWatch
 from node.host.devices import device_instances, nvidia_driver
 from node.host.devices.cdi import Device
 from node.host.devices.device_check import check_devices
@@ -164,3 +166,21 @@ async def test_host_without_the_driver_starts_no_process(
     monkeypatch.setattr(nvidia_driver, "DRIVER_FILES", (stub.directory / "absent",))
     assert await read(driver) == {"gpu": []}
     assert not readers()
+
+
+def test_node_check_reads_the_driver_once(stub: StubDriver) -> None:
+    assert [gpu.uuid for gpu in nvidia_driver.read_driver().gpus.values()] == ["GPU-0", "GPU-1"]
+
+
+async def test_stopped_watch_leaves_no_reader(stub: StubDriver) -> None:
+    async def apply(*_: object) -> None: ...
+
+    watch = DeviceWatch({}, find=True, directories=[])
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(watch.run, apply, lambda _: True)
+        await watch.check()
+        assert readers()
+        nursery.cancel_scope.cancel()
+    with trio.fail_after(5):
+        while readers():
+            await trio.sleep(0.01)

@@ -20,6 +20,7 @@ LOST = "the driver has lost it"
 class Gpus:
     def __init__(self, directory: Path) -> None:
         self.gpus = [Gpu(f"GPU-{minor}", minor, "NVIDIA H200", memory_bytes=140 << 30) for minor in range(2)]
+        self.cpu_s = 0.0
         self.xids: list[tuple[str, int]] = []
         for gpu in self.gpus:
             (directory / f"nvidia{gpu.minor}").symlink_to(os.devnull)
@@ -31,7 +32,7 @@ class Gpus:
 
     async def read(self) -> Reading:
         xids, self.xids = self.xids, []
-        return Reading(tuple(self.gpus), tuple(xids))
+        return Reading(tuple(self.gpus), tuple(xids), cpu_s=self.cpu_s)
 
 
 @pytest.fixture
@@ -74,7 +75,7 @@ def test_job_waits_for_a_withdrawn_gpu(shell: Shell, gpus: Gpus) -> None:
     assert rows[-2:] == [f"0 h200 withdrawn 140G {LOST}", "1 h200 free 93% 140G 410 W"]
     job = int(shell.login("ana").output("sbatch --parsable --gres=gpu:h200:2 --wrap true"))
     shell.advance(120)
-    assert not shell.running(job)
+    assert "at most 1 free, 1 withdrawn" in shell.output(f"fofoca job show {job}")
     gpus.set(0, failure="")
     shell.advance(40)
     assert [run.attempt for run in shell.running(job)] == [1]
@@ -114,7 +115,7 @@ def test_cordoned_gpu_keeps_its_task_and_gets_no_new_one(shell: Shell, gpus: Gpu
     assert "withdrawn a GPU" not in other.run("fofoca cluster").out
     reason = "gres/gpu(IDX:0)(cordoned by admin: noisy fan)"
     assert other.output("sinfo -Rh -o '%N %E %G'").strip() == f"n1 {reason} gpu:h200:2"
-    assert other.output("sinfo -h -n n1 -O gresused").strip() == "gpu:h200:1"
+    assert other.output("sinfo -h -n n1 -O gresused").strip() == "gpu:h200:0"
     assert f"DrainedTRES={reason}" in other.output("scontrol show node n1")
     shell.finish(running)
     other.output("fofoca node uncordon n1")
@@ -141,6 +142,8 @@ def test_cordon_follows_its_gpu_through_a_restart_and_a_renumbering(shell: Shell
     gpus.set(1, uuid="GPU-0")
     shell.start_hosts("n1")
     assert states(shell) == ["free", "cordoned"]
+    shell.advance(5)
+    assert "gpu 1 is withdrawn: cordoned by admin: ecc" in shell.output("fofoca events --kind device")
 
 
 @pytest.mark.parametrize(
@@ -172,3 +175,54 @@ def test_gpu_of_an_unreachable_node_cannot_be_cordoned(shell: Shell, gpus: Gpus)
     shell.start_hosts("n2")
     shell.advance(30)
     assert shell.output("sinfo -Rh") == ""
+
+
+@with_shell
+def test_parts_continue_on_a_cordoned_gpu_and_all_leave_a_failed_one(shell: Shell, gpus: Gpus) -> None:
+    shell.start_cluster([gpus.host])
+    jobs = [shell.submit("--image", "busybox", "--gpu-memory", "60G", "--", "serve") for _ in range(2)]
+    shell.advance(10)
+    shell.output("fofoca node cordon n1 --gpu 0,1")
+    gpus.xids = [("GPU-0", 31)]
+    shell.advance(30)
+    waiting = shell.submit("--image", "busybox", "--gpu-memory", "1G", "--", "serve")
+    shell.advance(10)
+    assert f"{jobs[0]}.0 (60G), {jobs[1]}.0 (60G)" in shell.output("fofoca node show n1")
+    assert "2 withdrawn" in shell.output(f"fofoca job show {waiting}")
+    assert "in one of the programs that share it" in shell.output(f"fofoca events {jobs[0]}")
+    shell.output("fofoca node uncordon n1 --gpu 1")
+    gpus.set(0, failure=LOST)
+    shell.advance(60)
+    assert [run.attempt for job in (*jobs, waiting) for run in shell.running(job)] == [2, 2, 1]
+    assert [len(gpu["tasks"]) for gpu in shell.api().list_node_gpus("n1").json()] == [0, 3]
+
+
+@with_shell
+def test_task_on_a_cordoned_gpu_leaves_the_other_gpu_usable(shell: Shell, gpus: Gpus) -> None:
+    start_task(shell, gpus)
+    shell.output("fofoca node cordon n1 --gpu 0")
+    shell.advance(10)
+    job = shell.submit("--image", "busybox", "--gpus", "1", "--", "serve")
+    shell.wait_for_task(job, "running", attempt=1)
+    assert states(shell) == ["cordoned", "allocated"]
+
+
+@with_shell
+def test_second_failure_is_noticed_soon_even_if_the_driver_starts_slowly(shell: Shell, gpus: Gpus) -> None:
+    gpus.cpu_s = 3.0
+    gpus.set(0, failure=LOST)
+    job = start_task(shell, gpus)
+    gpus.set(1, failure=LOST)
+    shell.advance(40)
+    assert not shell.running(job)
+
+
+@with_shell
+def test_slow_driver_is_started_rarely_while_the_gpus_are_free(shell: Shell, gpus: Gpus) -> None:
+    gpus.cpu_s = 3.0
+    shell.start_cluster([gpus.host])
+    gpus.set(0, failure=LOST)
+    shell.advance(300)
+    assert states(shell) == ["free", "free"]
+    shell.advance(100)
+    assert states(shell) == ["withdrawn", "free"]
