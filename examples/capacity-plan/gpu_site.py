@@ -37,10 +37,10 @@ class Account(NamedTuple):
 
 
 ACCOUNTS = [
-    Account("physics", "cpu", 12, (8, 16, 16), 3, (0.9, 1.0)),
-    Account("biology", "cpu", 36, (4, 8, 16), 5, (0.1, 0.25)),
-    Account("vision", "gpu", 9, (1, 2, 2, 4), 6, (0.8, 0.98), (40, 78)),
-    Account("course", "gpu", 40, (1,), 2.2, (0.05, 0.18), (3, 9)),
+    Account("physics", "cpu", 3, (16, 32, 32), 6, (0.9, 1.0)),
+    Account("biology", "cpu", 12, (8, 16, 16), 10, (0.1, 0.25)),
+    Account("vision", "gpu", 4, (1, 2, 2, 4), 12, (0.8, 0.98), (40, 78)),
+    Account("course", "gpu", 14, (1,), 7.5, (0.05, 0.18), (3, 9)),
 ]
 
 
@@ -91,10 +91,10 @@ def schedule(jobs: list[Job], capacities: list[int]) -> dict[Job, int]:
 def row(rng: random.Random, job: Job, start_s: int) -> str:
     account = job.account
     use = rng.uniform(*account.use)
-    cores, gpus = (6 * job.size, job.size) if account.partition == "gpu" else (job.size, 0)
+    cores, gpus = (2 * job.size, job.size) if account.partition == "gpu" else (job.size, 0)
     tres = f"cpu={cores},mem={3 * cores}G,node=1" + (f",gres/gpu={gpus}" if gpus else "")
     gpu_use = f"gres/gpumem={gpus * rng.randint(*account.gpu_gib)}G,gres/gpuutil={gpus * use * 100:.0f}" if gpus else ""
-    owner = f"{account.name}{rng.randint(1, 4)}|{account.name}|{account.partition}"
+    owner = f"{account.name}{rng.randint(1, 3)}|{account.name}|{account.partition}"
     times = f"{BEGIN_S + job.submit_s}|{BEGIN_S + start_s}|{job.run_s}|{job.limit_s // 60}"
     return f"{owner}|{times}|{tres}|{cores * job.run_s * use:.0f}|{cores * rng.randint(500, 2500)}M|{gpu_use}"
 

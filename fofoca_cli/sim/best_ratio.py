@@ -90,7 +90,8 @@ def overcommit(
         "pessimistic": worst and _row(best, worst, remark=""),
         "validation": plain.validation.document(),
     }
-    table = Table("CPU", COLUMNS, [_cells(pair, row) for pair, row in rows.items()])
+    shown = {**remarks, best: "best for all nodes together"} if pools[1:] else remarks
+    table = Table("CPU", COLUMNS, [[*_cells(pair, row), shown[pair]] for pair, row in rows.items()])
     advice = Advice(trials[best], "Should this site overcommit?", verdict, [verdict.text], [table], document)
     present(advice, findings, as_json, report)
 
@@ -117,4 +118,4 @@ def _row(ratios: Ratios, trial: ClusterComparison, remark: str) -> dict[str, Any
 def _cells(ratios: Ratios, row: dict[str, Any]) -> list[str]:
     counts = row["slowed"], row["overruns"], row["evictions"], row["lost_core_s"] / 3600, row["rejected"]
     times = map(format_wait, (row["mean_turnaround_s"], row["mean_wait_s"]))
-    return [*str(ratios).split(":"), *times, *(f"{count:.0f}" for count in counts), row["remark"]]
+    return [*str(ratios).split(":"), *times, *(f"{count:.0f}" for count in counts)]

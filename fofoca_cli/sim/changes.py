@@ -6,7 +6,7 @@ Only the recorded cluster may be validated, and only the future receives the cha
 import functools
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -15,7 +15,6 @@ lazy from msgspec.structs import replace
 
 from fofoca_cli.sim.inputs import ANY_SIZE, Command, print_findings
 from fofoca_cli.sim.overcommit import parse_ratios, read_scenario_failures
-from fofoca_cli.sim.progress import progress_counter
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.notation.host_lists import expand_hosts
 from node.base.notation.quantities import parse_duration, parse_size
@@ -29,13 +28,11 @@ lazy from scheduler.policy_loading import load_function
 lazy from sim.planning.cluster import GPU_BYTES_MIN, NodeType, parse_node_type, warn_about_node_sizes
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.submit_rule import with_submit_rule
-lazy from sim.planning.sweep import sweep
 lazy from sim.planning.thrift import Sharing, with_shared_gpus, with_smaller_requests
 lazy from sim.purchase.future import after_removal
 lazy from sim.purchase.growth import busiest_period, grow, with_added_jobs
 lazy from sim.purchase.offers import Expansion, Offer
 lazy from sim.purchase.request import check_growth
-lazy from sim.replay.jobs import Schedule
 lazy from sim.results.lost_work import EXPORT_USAGE
 lazy from sim.text_files import Findings
 lazy from sim.traces.batch import read_batch
@@ -77,15 +74,6 @@ class Study(NamedTuple):
     def gaps(self, past: Scenario, future: Scenario) -> list[str]:
         """Return the parts of the change that the replays lack."""
         return unsimulated_changes([self.recorded, self.proposed], past, future)
-
-
-def replay_each[Key](scenarios: Mapping[Key, Scenario]) -> Iterator[tuple[Key, Schedule]]:
-    """Replay the scenarios in parallel with a progress bar, and yield their schedules as they finish."""
-    advance = progress_counter(len(scenarios))
-    runs = [{"key": key} for key in scenarios]
-    for run, result in sweep(runs, lambda run: {"schedule": scenarios[run["key"]].replay()}):
-        advance()
-        yield run["key"], result["schedule"]
 
 
 def begin_study(

@@ -5,7 +5,7 @@ import re
 import signal
 import sys
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from fofoca_cli import output
-from fofoca_cli.progress import replace_line
+from fofoca_cli.progress import progress_line, replace_line
 from fofoca_cli.support.exit_codes import CommandError
 
 REFRESH_S = 0.1
@@ -100,20 +100,13 @@ def watching(title: str, total: int) -> Iterator[Callable[[int, float], bool]]:
             replace_line("")
 
 
-def progress_counter(total: int, done: int = 0) -> Callable[[], None]:
-    """Return a function to call after each run. It updates a progress bar if stderr is a terminal."""
+def with_count[Result](results: Iterable[Result], total: int) -> Iterator[Result]:
+    """Yield the results of parallel replays, with a progress bar if stderr is a terminal."""
     began = time.monotonic()
-    done_at_start = done
-
-    def advance() -> None:
-        nonlocal done
-        done += 1
-        if sys.stderr.isatty():
-            left_s = (time.monotonic() - began) / (done - done_at_start) * (total - done)
-            bar = output.bar(done / total, 20)
-            replace_line(f"{bar} {done} of {total}  ETA {left_s:.0f}s" + ("\n" if done == total else ""))
-
-    return advance
+    with progress_line() as show:
+        for done, result in enumerate(results, 1):
+            show(_progress("replays", done, total, time.monotonic() - began, 0.0))
+            yield result
 
 
 def _progress(title: str, done: int, total: int, passed_s: float, virtual_s: float) -> str:

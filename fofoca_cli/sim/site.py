@@ -12,10 +12,10 @@ import click
 
 from fofoca_cli.output import print_json, print_table
 from fofoca_cli.sim.agents_policy import print_validation, record_rejected_jobs
-from fofoca_cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes, replay_each
+from fofoca_cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes
 from fofoca_cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
 from fofoca_cli.sim.period import period_options, select_period
-from fofoca_cli.sim.progress import check_writable, open_result, watching
+from fofoca_cli.sim.progress import check_writable, open_result, watching, with_count
 from fofoca_cli.support import exit_codes as failures
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.loader import describe_site
@@ -24,13 +24,13 @@ lazy from fofoca_cli.slurm.site_import.slurm_conf import SlurmSite
 lazy from scheduler.settings.store import ENTRIES_MAX
 lazy from sim.planning.cluster import Cluster, format_rules, format_types
 lazy from sim.planning.compare import compare_clusters, compare_once
-lazy from sim.planning.compare_report import Table, table_part
 lazy from sim.planning.scenario import Scenario
 lazy from sim.planning.site import BASELINE, Alternative, build_alternatives
+lazy from sim.planning.sweep import sweep
 lazy from sim.planning.verdict import Verdict, verdict_of
 lazy from sim.planning.waste import waste_of
 lazy from sim.replay.jobs import Schedule
-lazy from sim.results.report import batch_report
+lazy from sim.results.report import batch_report, text_table
 lazy from sim.results.validation import UNRELIABLE, validate
 lazy from sim.results.waits import rows_of, waits_columns, waits_table, warn_about_long_tail
 lazy from sim.text_files import Findings
@@ -153,7 +153,7 @@ def _replay(slurm_site: SlurmSite, study: Study, source: BatchTrace, *, as_json:
         trust = "How far can these answers be trusted?", validation.describe()
         pairs.insert(0 if validation.verdict == UNRELIABLE else 1, trust)
         name = slurm_site.name or source.workload.name
-        tables = [waits_table(columns, columns[BASELINE]), *(table_part(Table(*table)) for table in waste.tables())]
+        tables = [waits_table(columns, columns[BASELINE]), *(text_table(*table) for table in waste.tables())]
         with open_result(report) as out:
             out.write(batch_report(schedules, name, notes, tables, source.begin_unix_s, pairs))
     if as_json:
@@ -178,7 +178,10 @@ def _answers(
     played: dict[str, Schedule] = {}
     verdicts = {}
     with suppress(KeyboardInterrupt):  # The last variant is the slowest, so it starts first.
-        played.update(replay_each({variant.name: variant.scenario for variant in reversed(variants)}))
+        scenarios = {variant.name: variant.scenario for variant in reversed(variants)}
+        runs = [{"name": name} for name in scenarios]
+        for run, result in with_count(sweep(runs, lambda run: {"done": scenarios[run["name"]].replay()}), len(runs)):
+            played[run["name"]] = result["done"]
     for name, question, future in variants:
         if name in played and study.changes:
             (comparison,) = compare_clusters([past, future])

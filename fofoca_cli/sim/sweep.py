@@ -29,7 +29,7 @@ from fofoca_cli.sim.inputs import (
     strict_option,
 )
 from fofoca_cli.sim.overcommit import parse_ratios, read_usage
-from fofoca_cli.sim.progress import check_writable, progress_counter
+from fofoca_cli.sim.progress import check_writable, with_count
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.loader import included_files, load_description, load_nodes
@@ -310,12 +310,10 @@ def _sweep(out: str, runs: list[grids.Parameters], work: grids.Work, processes: 
     todo = [run for run in runs if grids.key(run) not in stored]
     if len(todo) < len(runs):
         print(f"Reusing {len(runs) - len(todo)} of {len(runs)} results from {out}.", file=sys.stderr)
-    advance = progress_counter(len(runs), len(runs) - len(todo))
     try:
         with open(out, "a", encoding="utf-8", newline="\n") as file:
-            for run, figures in grids.sweep(todo, work, processes):
+            for run, figures in with_count(grids.sweep(todo, work, processes), len(todo)):
                 grids.write_result(file, run, figures)
-                advance()
     except OSError as error:
         raise CommandError(f"--out: Cannot write {out}: {error.strerror}.") from None
     except KeyboardInterrupt:

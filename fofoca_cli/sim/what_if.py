@@ -21,6 +21,7 @@ from fofoca_cli.sim.changes import (
     read_node_type,
 )
 from fofoca_cli.sim.cluster_files import parse_files
+from fofoca_cli.sim.inputs import json_option
 from fofoca_cli.sim.period import period_options
 from fofoca_cli.sim.progress import watching
 from fofoca_cli.sim.what_if_history import NODE_CHANGES, PastJobs, print_history, read_history, replay_history
@@ -62,7 +63,7 @@ SOON_S = 10.0
 @click.option("--history", metavar="TRACE",
               help="Also replay past jobs with and without the changes, and validate the replay.")  # fmt: skip
 @period_options
-@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@json_option
 @connect.connection_options
 def what_if(
     file: str | None,

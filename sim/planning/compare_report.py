@@ -24,13 +24,12 @@ from sim.replay.workload import Workload
 from sim.results.groups import ALL_JOBS
 from sim.results.lost_work import OVER_LIMIT
 from sim.results.measures import format_wait
-from sim.results.report import Part, page, waits_plot
+from sim.results.report import WITHIN_NOISE, Part, page, text_table, waits_plot
 
 LEADERS = {"user": 3, "account": 2, "partition": 2, "size": 2}
 """The number of groups of each kind that the summary shows among the gains, and again among the losses."""
 EXAMPLES = 3
 ROWS_MAX = 500
-WITHIN_NOISE = "within noise"
 _FIGURES: dict[str, tuple[str, Callable[[float], str]]] = {
     "mean_wait_s": ("mean wait", format_wait),
     "mean_finish_s": ("mean time to finish", format_wait),
@@ -264,13 +263,9 @@ def _detail_tables(comparison: ClusterComparison) -> list[Table]:
 
 
 def table_part(table: Table) -> Part:
-    rows = [{"name": name, "values": cells, "faint": WITHIN_NOISE in cells} for name, *cells in table.rows[:ROWS_MAX]]
-    part: Part = {"kind": "table", "title": table.title, "columns": table.columns, "rows": rows}
-    if not rows:
-        part |= {"text": "None exceeds the noise.", "columns": []}
-    elif len(table.rows) > ROWS_MAX:
-        part["text"] = f"These are the first {ROWS_MAX} of {len(table.rows):,} rows. --json lists all."
-    return part
+    excess = f"These are the first {ROWS_MAX} of {len(table.rows):,} rows. --json lists all."
+    text = excess if len(table.rows) > ROWS_MAX else "" if table.rows else "None exceeds the noise."
+    return text_table(table.title, table.columns if table.rows else [], table.rows[:ROWS_MAX], text)
 
 
 def _leaders_table(title: str, groups: Sequence[GroupChange], figure: Callable[[GroupChange], Change]) -> Table:

@@ -9,7 +9,7 @@ from sim.purchase.overview import appendix_tables, describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
 from sim.purchase.wording import RESOURCE_UNITS, describe_chance, money
-from sim.results.report import Part, page
+from sim.results.report import Part, page, text_table
 
 CAUTION = "Caution: "
 
@@ -60,8 +60,7 @@ def _section(title: str, lines: Sequence[str]) -> list[Part]:
 
 
 def _table(title: str, text: str, columns: Sequence[str], rows: Sequence[Sequence[Any]]) -> Part:
-    body = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows]
-    return {"kind": "table", "title": title, "text": text, "columns": ["", *columns], "rows": body}
+    return text_table(title, ["", *columns], rows, text)
 
 
 def _order(plan: PurchasePlan) -> list[Part]:

@@ -23,6 +23,7 @@ from sim.results.measures import Outcome, Summary, format_wait, outcomes, summar
 QUANTILES = 200
 CHART_JOBS = 150
 NODES_SHOWN = 5000
+WITHIN_NOISE = "within noise"
 PAGE = Path(__file__).with_name("report.html")
 
 Part = dict[str, Any]
@@ -59,6 +60,12 @@ def page(title: str, subtitle: str, parts: Iterable[Part], notes: Sequence[str] 
         separators=(",", ":"),
     )
     return PAGE.read_text(encoding="utf-8").replace("/*DATA*/", data.replace("<", "\\u003c"))
+
+
+def text_table(title: str, columns: Sequence[str], rows: Sequence[Sequence[Any]], text: str = "") -> Part:
+    """Return a table whose first column names the rows."""
+    body = [{"name": name, "values": cells, "faint": WITHIN_NOISE in cells} for name, *cells in rows]
+    return {"kind": "table", "title": title, "text": text, "columns": columns, "rows": body}
 
 
 def batch_report(

@@ -6,6 +6,7 @@ from typing import Any, NamedTuple
 from sim.replay.jobs import Schedule
 from sim.replay.workload import DAY_S, Details
 from sim.results.measures import finished_jobs, format_wait, mean, outcomes, percentile
+from sim.results.report import text_table
 from sim.text_files import Findings
 
 GROUPS_SHOWN = 8
@@ -69,7 +70,7 @@ def warn_about_long_tail(schedule: Schedule, findings: Findings) -> None:
             f"{format_wait(span_s)}, until the last job finishes, but submissions span only "
             f"{format_wait(submission_span_s)}"
         )
-        findings.assume(f"utilisation and queue length are averaged over {period}")
+        findings.assume(f"the allocated share and the queue length are averaged over {period}")
 
 
 def rows_of(columns: Mapping[str, Groups], baseline: Groups) -> list[list[Any]]:
@@ -90,5 +91,4 @@ def _cell(waits: Waits, baseline: Waits) -> str:
 
 def waits_table(columns: Mapping[str, Groups], baseline: Groups) -> dict[str, Any]:
     """Return the mean waits as a table for an HTML report."""
-    rows = [{"name": name, "values": values, "unit": "", "better": ""} for name, *values in rows_of(columns, baseline)]
-    return {"kind": "table", "title": "Mean wait", "columns": ["", "jobs", *columns], "rows": rows}
+    return text_table("Mean wait", ["", "jobs", *columns], rows_of(columns, baseline))
