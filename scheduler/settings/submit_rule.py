@@ -132,6 +132,9 @@ def submission_of(owner: str, spec: JobSpec, default_partition: str, sizes: JobS
     nodes = spec.gang.nodes if spec.gang is not None else 1
     total, largest, nodes_max = sizes or (requested_total(spec), requested_total(spec), nodes)
     queueing = spec.queueing
+    # A part counts as a GPU, so that a rule about GPUs also applies to it.
+    parts_per_node = spec.gang.tasks_per_node if spec.gang is not None and spec.gang.per_task is None else 1
+    parts_per_node *= spec.has_gpu_part
     return Submission(
         user=owner,
         partition=",".join(queueing.listed_partitions) or default_partition,
@@ -140,13 +143,13 @@ def submission_of(owner: str, spec: JobSpec, default_partition: str, sizes: JobS
         time_limit_s=spec.time_limit_s,
         cpus=total.cpu_milli / 1000,
         memory_bytes=total.memory_bytes,
-        gpus=total.get(GPU),
+        gpus=total.get(GPU) + parts_per_node * nodes,
         nodes=nodes,
         name=spec.name,
         image=spec.image,
         cpus_max=largest.cpu_milli / 1000,
         memory_bytes_max=max(largest.memory_bytes, spec.retry_memory_bytes),
-        gpus_max=largest.get(GPU),
+        gpus_max=largest.get(GPU) + parts_per_node * nodes_max,
         nodes_max=nodes_max,
         is_interactive=is_interactive(spec),
     )

@@ -17,6 +17,7 @@ from scheduler.model.spec.queueing import Queueing
 from scheduler.model.spec.rows import Rows, RowSizes
 from scheduler.model.task import Allocation
 from scheduler.model.validate import validate
+from scheduler.settings.submit_rule import submission_of
 from sim.faults.gpus import SHARING
 from tests.scheduler.cluster import MIB, Cluster, replace_spec
 from tests.scheduler.queue.tiered_cluster import set_setting
@@ -297,6 +298,20 @@ def test_charges_count_the_fraction(spec: JobSpec) -> None:
     assert usage.used.run_ms > 0
     assert usage.used.extra_ms == (("gpu", round(usage.used.run_ms / 4)),)
     assert usage.used.charged_ms == 2 * usage.used.run_ms
+
+
+@pytest.mark.parametrize(("minutes", "count"), [(2, 0), (3, 1)])
+def test_budget_counts_the_fraction(minutes: int, count: int) -> None:
+    cluster = cluster_of((LARGE,))
+    set_setting(cluster, "user/user", User(minutes_max={"gpu": minutes}))
+    cluster.run(15)
+    cluster.submit("n1", job(20, time_limit_s=600.0, array=ArrayRange(0, 1)))
+    assert len(running(cluster)) == count
+
+
+def test_submission_rule_sees_parts_as_gpus() -> None:
+    seen = submission_of("ana", job(8, gang=Gang(nodes=3, tasks_per_node=2)), default_partition="")
+    assert (seen.gpus, seen.gpus_max) == (6, 6)
 
 
 @pytest.mark.parametrize(
