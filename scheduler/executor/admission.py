@@ -15,6 +15,9 @@ import msgspec
 from scheduler.core.effects import Effects
 from scheduler.executor.gang_reservations import GangReservations
 from scheduler.executor.part import NodePart, NodeShared
+from scheduler.model.allocated import has_all_gpus
+from scheduler.model.gpu_table import GpuChoice
+from scheduler.model.gpus import part_of
 from scheduler.model.job import JobKind
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.messages import ANSWERED_BEFORE, NODE_RESTARTED, OLDER_LEADER, Admit, Refused, Tasks
@@ -27,6 +30,7 @@ from scheduler.placement.affinity import RUNNING_TAGS, affinity_constraints
 from scheduler.placement.fit import first_unmet, has_headroom, shortage
 from scheduler.placement.requirements import describe_unmet, requirements
 from scheduler.placement.site_room import LOAD_MAX, expected_load
+from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.imposed_constraints import named_exclusions
 
 FENCE_ENTRIES_MAX = 100_000
@@ -67,6 +71,17 @@ class Admission(NodePart):
         if id_.attempt <= self._fence.get((id_.job, id_.index), 0):
             return Refusal(ANSWERED_BEFORE)
         return self.refusal_for(fx, home, request) or self._peak_refusal(request, id_)
+
+    def with_permitted_sharing(self, request: Admit) -> Admit:
+        """Return a request whose part shares its GPU only as this node's settings allow. The home's can be outdated."""
+        part = part_of(request.spec.request)
+        if part is None or part.group == request.owner:
+            return request
+        return msgspec.structs.replace(request, spec=with_gpu_request(self._settings, request.owner, request.spec))
+
+    def choose_gpus(self, request: Admit) -> GpuChoice | None:
+        """Return the GPUs for one task of the request, or None if they are not free."""
+        return self._capacity.gpus.choose(request.spec.request, takes_all=has_all_gpus(request.spec))
 
     def _peak_refusal(self, request: Admit, id_: AllocationId) -> Refusal | None:
         """Return a refusal if other batch tasks have taken the headroom of an evicted one since its placement."""

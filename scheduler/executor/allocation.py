@@ -2,6 +2,8 @@
 
 from dataclasses import dataclass
 
+from msgspec.structs import replace
+
 from scheduler.core.effects import Effects
 from scheduler.core.records import AllocationRecord
 from scheduler.executor.allocation_rows import AllocationRows
@@ -66,6 +68,23 @@ class LocalAllocation:
     gpus: tuple[GpuTally, ...] = ()
     idleness: GpuIdleness | None = None
 
+    @classmethod
+    def restored(cls, record: AllocationRecord, rows: AllocationRows) -> LocalAllocation:
+        return cls(
+            record.allocation,
+            rows,
+            unhealthy=record.unhealthy,
+            frozen_for=record.frozen_for,
+            freeze_totals=record.stood,
+            eviction_reason=record.sent_away,
+            result=record.result,
+            gpus=record.gpus,
+        )
+
+    @property
+    def chosen_gpus(self) -> GpuChoice:
+        return GpuChoice(self.allocation.gpus, self.allocation.gpu_part_bytes, self.allocation.gpu_group)
+
     @property
     def live(self) -> bool:
         """Whether the allocation has neither finished nor begun to stop."""
@@ -76,6 +95,13 @@ class LocalAllocation:
         if not self.gpus:
             return GpuUsage(len(self.allocation.gpus)) if self.allocation.gpus else None
         return combine(gpu.usage(gpu.metered_s if run_s is None else run_s) for gpu in self.gpus)
+
+    def with_observations(self, result: Result) -> Result:
+        """Return a container's result with what only the node has recorded about it."""
+        if self.unhealthy or self.stopping or self.freeze_totals:
+            result = replace(result, unhealthy=self.unhealthy, stopped=self.stopping, stood=self.freeze_totals)
+        gpu_usage = self.gpu_usage(result.run_s)
+        return replace(result, gpu=gpu_usage) if gpu_usage else result
 
     def write(self, fx: Effects) -> None:
         """Persist the state that a restarted agent needs for this allocation."""

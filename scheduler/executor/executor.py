@@ -51,7 +51,6 @@ from scheduler.executor.updates import ContainerUpdates
 from scheduler.executor.witness import Witness
 from scheduler.executor.write_leases import WriteLeaseHolder
 from scheduler.model.actions import RemoveContainer, RunCommand, StartContainer, StopContainer
-from scheduler.model.allocated import has_all_gpus
 from scheduler.model.condition import HealthState
 from scheduler.model.config import RESULT_RETENTION_S, SETTLE_S, expected_run_s
 from scheduler.model.events import (
@@ -66,8 +65,6 @@ from scheduler.model.events import (
     ResourcesMeasured,
     StopOrphans,
 )
-from scheduler.model.gpu_table import GpuChoice
-from scheduler.model.gpus import part_of
 from scheduler.model.messages import (
     Admit,
     Admitted,
@@ -87,7 +84,6 @@ from scheduler.model.resources import WHOLE_NODE
 from scheduler.model.task import Allocation, AllocationId, Result
 from scheduler.overcommit.node import NodeOvercommit, claim_of
 from scheduler.placement.requirements import FAILOVER_LABEL
-from scheduler.settings.gpu_sharing import with_gpu_request
 from scheduler.settings.shared import Component, Shared
 
 STOP_S = 1.0
@@ -205,16 +201,7 @@ class Executor(Component):
         self.witness.restore(fx, rows)
         self.ranges.started_s = fx.now
         for record in self._rows.restore(fx, rows):
-            local = LocalAllocation(
-                record.allocation,
-                self._rows,
-                unhealthy=record.unhealthy,
-                frozen_for=record.frozen_for,
-                freeze_totals=record.stood,
-                eviction_reason=record.sent_away,
-                result=record.result,
-                gpus=record.gpus,
-            )
+            local = LocalAllocation.restored(record, self._rows)
             if record.result is None:
                 self._track(fx, local)
                 self.memory_guard.on_restored(local)
@@ -265,9 +252,7 @@ class Executor(Component):
     def on_admit(self, fx: Effects, home: str, request: Admit) -> None:
         """Admit or refuse each task in the request, and send the response together with a current report."""
         self.freezer.return_cpu(fx)  # an earlier item in this message may have released a hold
-        if (part := part_of(request.spec.request)) and part.group != request.owner:
-            # The partition may have stopped allowing other users, and the home may not have received that yet.
-            request = replace(request, spec=with_gpu_request(self._settings, request.owner, request.spec))
+        request = self.admission.with_permitted_sharing(request)
         admitted: list[tuple[int, int]] = []
         refused: dict[Refusal, list[tuple[int, int]]] = {}
         for index, attempt in request.tasks:
@@ -421,15 +406,10 @@ class Executor(Component):
             self._timers.cancel(("instance_stop", event.id))
             self._untrack(local)
             self.freezer.allocation_ended(fx, local)
-            local.result = event.result
-            if local.unhealthy or local.stopping or local.freeze_totals:
-                causes = {"unhealthy": local.unhealthy, "stopped": local.stopping, "stood": local.freeze_totals}
-                local.result = replace(event.result, **causes)
+            local.result = local.with_observations(event.result)
             if local.allocation.spec.request.get(WHOLE_NODE):
                 allocatable = self.capacity.allocatable
                 local.result = replace(local.result, whole_node=(allocatable.cpu_milli, allocatable.memory_bytes))
-            if gpu_usage := local.gpu_usage(event.result.run_s):
-                local.result = replace(local.result, gpu=gpu_usage)
             of_shared_gpu = self.device_guard.annotate_result(fx.now, local, local.result)
             local.result = of_shared_gpu or self.memory_guard.annotate_result(local, local.result)
             fx.count(Count.ATTEMPT_ENDED)
@@ -583,20 +563,14 @@ class Executor(Component):
             self._stop(fx, self._allocations[older], "a newer attempt of this task exists")
             if request.spec.is_sole_writer:
                 refusal = refusal or Refusal("the task's previous attempt is still stopping")
-        gpus = (
-            None if refusal else self.capacity.gpus.choose(request.spec.request, takes_all=has_all_gpus(request.spec))
-        )
+        gpus = None if refusal else self.admission.choose_gpus(request)
         if gpus is None:  # A gang member that had a reservation has skipped all other checks.
             self.admission.raise_fence(id_)
             return refusal or Refusal("a GPU has been withdrawn")
         self.holds.on_started(id_.job, id_.attempt)
         self.preemption.on_admitted(request.spec)
         if request.reserve_s:
-            end_s = fx.now + expected_run_s(request.spec, self._config)
-            claim = claim_of(request.owner, request.spec)
-            self.gang_reservations.reserve(
-                fx, home, id_, claim, gpus, end_s, self.gang_reservations.duration_s(request)
-            )
+            self.gang_reservations.reserve(fx, home, id_, request, gpus)
             return None
         self.admission.raise_fence(id_)
         self._admit(fx, LocalAllocation(allocation_for(id_, home, request, gpus), self._rows))
@@ -638,9 +612,8 @@ class Executor(Component):
         id_ = local.allocation.id
         spec = local.allocation.spec
         claim = claim_of(local.allocation.owner, spec)
-        gpus = GpuChoice(local.allocation.gpus, local.allocation.gpu_part_bytes, local.allocation.gpu_group)
         end_s = fx.now + expected_run_s(spec, self._config)
-        self.capacity.reserve(id_, claim, end_s, local.allocation.memory_peak_bytes, gpus)
+        self.capacity.reserve(id_, claim, end_s, local.allocation.memory_peak_bytes, local.chosen_gpus)
         self.reporter.running_tags.add(id_, id_.job, spec)
         self.site_watch.track(fx.now, local.allocation)
         self._current[(id_.job, id_.index)] = max(id_, self._current.get((id_.job, id_.index), id_))

@@ -9,11 +9,11 @@ from typing import NamedTuple
 
 from scheduler.core.effects import Effects
 from scheduler.executor.part import NodePart, NodeShared
-from scheduler.model.config import GANG_RESERVE_FACTOR_MAX
+from scheduler.model.config import GANG_RESERVE_FACTOR_MAX, expected_run_s
 from scheduler.model.gpu_table import GpuChoice
 from scheduler.model.messages import Admit
 from scheduler.model.task import AllocationId
-from scheduler.overcommit.node import Claim
+from scheduler.overcommit.node import claim_of
 
 
 class _Reservation(NamedTuple):
@@ -29,18 +29,17 @@ class GangReservations(NodePart):
         self._reservations: dict[tuple[int, int], _Reservation] = {}
         self._timers.handle(gang_reservation=self.on_expired)
 
-    def reserve(
-        self, fx: Effects, home: str, id_: AllocationId, claim: Claim, gpus: GpuChoice, end_s: float, reserve_s: float
-    ) -> None:
-        """Reserve capacity for one task of a gang for `reserve_s` seconds, or extend its reservation.
+    def reserve(self, fx: Effects, home: str, id_: AllocationId, request: Admit, gpus: GpuChoice) -> None:
+        """Reserve capacity for one task of a gang, or extend its reservation.
 
-        `end_s` is the task's expected end time. The caller must first release the reservation of any older attempt.
+        The caller must first release the reservation of any older attempt.
         """
         key = (id_.job, id_.index)
         if key not in self._reservations:
             self._reservations[key] = _Reservation(home, id_)
-            self._capacity.reserve(("gang_reservation", id_), claim, end_s, gpus=gpus)
-        self._timers.set(("gang_reservation", id_), fx.now + reserve_s)
+            end_s = fx.now + expected_run_s(request.spec, self._config)
+            self._capacity.reserve(("gang_reservation", id_), claim_of(request.owner, request.spec), end_s, gpus=gpus)
+        self._timers.set(("gang_reservation", id_), fx.now + self.duration_s(request))
 
     def duration_s(self, request: Admit) -> float:
         """Return how long this node grants a requested reservation."""
