@@ -29,7 +29,7 @@ lazy from sim.purchase.planner import plan_purchase
 lazy from sim.purchase.report import purchase_report
 lazy from sim.purchase.request import GROWTH_MAX, PurchaseRequest, parse_wait_target
 lazy from sim.purchase.result import PurchasePlan
-lazy from sim.purchase.summary import summary
+lazy from sim.purchase.summary import cautions, summary
 lazy from sim.replay.jobs import rare_garbage_collection
 lazy from sim.replay.outages import parse_rate
 lazy from sim.results.validation import GOOD
@@ -157,7 +157,9 @@ def plan(
     _write_results(result, name, findings, report, as_json)
     result.decision.require_answer()
     if as_json:
-        _print_cautions(result)
+        is_plain = result.meets_targets and result.decision.sentences == result.decision.answer
+        for warning in [*([] if is_plain else [result.decision.text]), *cautions(result)]:
+            print_warning(as_advice(warning))
 
 
 def _plan_with_progress(inputs: Inputs, request: PurchaseRequest, rate: tuple[float, float] | None) -> PurchasePlan:
@@ -206,16 +208,6 @@ def _write_results(
         )
     else:
         _print_plan(result)
-
-
-def _print_cautions(result: PurchasePlan) -> None:
-    """Print the summary's cautions to stderr, and its first line if the plan misses the targets."""
-    _, first_section = summary(result)[0]
-    for number, line in enumerate(first_section.splitlines()):
-        if line.startswith("Caution: ") or (
-            number == 0 and (result.decision.sentences != result.decision.answer or not result.meets_targets)
-        ):
-            print_warning(as_advice(line.removeprefix("Caution: ")))
 
 
 def _print_plan(result: PurchasePlan) -> None:

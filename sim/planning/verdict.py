@@ -64,8 +64,6 @@ class Doubt(NamedTuple):
 
     reason: str
     missing: Sequence[str]
-    finding: str = ""
-    """A headline for a plan, if the evidence points to one cause."""
 
 
 class Verdict(NamedTuple):

@@ -7,7 +7,6 @@ from itertools import pairwise
 from sim.planning.scenario import Scenario, partition_members
 from sim.planning.verdict import Doubt, ignored_demand, omitted_jobs, validation_doubts
 from sim.purchase.demand import unknown_jobs
-from sim.purchase.hidden_limits import apply_limits
 from sim.purchase.hidden_rules import HiddenRules
 from sim.purchase.margin import MEASURED_CONFIDENCE
 from sim.purchase.offers import Offer
@@ -100,20 +99,6 @@ def persistent_wait_doubt(scenario: Scenario, rules: HiddenRules, outcome: str) 
     return Doubt(" ".join(sentences), [name for name, is_present in signs.items() if is_present])
 
 
-def limit_finding(work: Workload, rules: HiddenRules, metrics: Sequence[WaitTarget]) -> str:
-    """Return a headline if the inferred limits alone make the jobs miss a target, or else an empty string."""
-    starts_s = apply_limits(work, work.submit_s, rules.limits)
-    waits_s = {job: start_s - work.submit_s[job] for job, start_s in enumerate(starts_s)}
-    if not rules.owners or all(metric.is_met(metric.measure(work, waits_s)) for metric in metrics):
-        return ""
-    if len(rules.owners) > 1:
-        return f"Limits on {len(rules.owners)} users or accounts appear to prevent the targets, even with new nodes."
-    [owner] = rules.owners
-    limit = rules.limits[owner]
-    size = f"{limit.amount}-{limit.unit.removesuffix('s')}"
-    return f"The {owner} appears to have a {size} limit, which prevents the targets even with new nodes."
-
-
 def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[WaitTarget]) -> Iterator[Doubt]:
     """Yield a doubt if a replay contradicts the waits of jobs that never started. `demand` includes those jobs."""
     work = demand.source.workload
@@ -183,8 +168,9 @@ def retirement_doubt(ample: Scenario, remaining: Scenario) -> Doubt | None:
     stranded = len(_refusals(remaining)) - len(_refusals(ample))
     if stranded <= 0:
         return None
-    reason = f"{stranded:,} of the {len(work):,} jobs fit no remaining or offered node."
-    return Doubt(reason, ["offers"], "No purchase meets the targets, because some jobs need the retired nodes.")
+    return Doubt(
+        f"{stranded:,} of the {len(work):,} jobs need the retired nodes, because no offered node fits them.", ["offers"]
+    )
 
 
 def accuracy_doubts(

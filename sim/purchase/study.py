@@ -191,9 +191,7 @@ class Study:
         choice = self.search.choose(plain, has_goal=True)
         if choice.fleet is None:
             return
-        rules = self.method.rules
-        doubt = doubts.persistent_wait_doubt(self.recorded, rules, self._describe_closest())
-        self.doubts.append(doubt._replace(finding=doubts.limit_finding(self.trial.draws[0].work, rules, self.metrics)))
+        self.doubts.append(doubts.persistent_wait_doubt(self.recorded, self.method.rules, self._describe_closest()))
         self.method = Method()
         self.trial = plain
         self.choice = choice

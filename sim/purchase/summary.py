@@ -116,11 +116,6 @@ def describe_load(plan: PurchasePlan) -> str:
     return f"{text}, and without the {plural(plan.basis.nodes_retired, 'retired node')}"
 
 
-def _finding(plan: PurchasePlan) -> str:
-    """Return the finding of the plan's only doubt. A further doubt would put that finding in question too."""
-    return plan.decision.doubts[0].finding if len(plan.decision.doubts) == 1 else ""
-
-
 def _shortage(plan: PurchasePlan) -> list[str]:
     if plan.shortage is None:
         return []
@@ -136,9 +131,9 @@ def _shortage(plan: PurchasePlan) -> list[str]:
 
 def _recommendation(plan: PurchasePlan) -> list[str]:
     decision = plan.decision
+    notes = [f"Caution: {caution}" for caution in cautions(plan)]
     if decision.doubts:
-        headline = _finding(plan) or "Cannot tell whether a purchase would help."
-        return [headline, *decision.sentences, *plan.waste.sentences(), *_cautions(plan)]
+        return ["Cannot tell whether a purchase would help.", *decision.sentences, *plan.waste.sentences(), *notes]
     best = plan.recommendation
     request = plan.request
     lines = [decision.text]
@@ -151,14 +146,11 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         lines.append(f"The cluster then has {plural(total, 'node')}.")
     if best.cost > best.price:
         lines.append(f"With {request.years:g} years of running costs, the total is {money(best.cost)}.")
-    lines += [*plan.waste.sentences(), *_trend_cautions(plan)]
-    if best.add:
-        lines += _busy_periods(plan)
+    lines += [*_busy_periods(plan), *plan.waste.sentences()]
     opening = "With the purchase and" if best.add else "With"
     lines.append(f"{opening} {describe_load(plan)}, {_waits(plan, best.forecast)}.")
     lines += _verdicts(plan)
     lines += _chance(plan)
-    lines += _alternatives(plan)
     if request.budget is not None and not (plan.has_goal and plan.meets_targets):
         lines.append(f"It is the best result that was found within the budget of {money(request.budget)}.")
         unspent = round(request.budget - best.cost, 2)
@@ -169,20 +161,12 @@ def _recommendation(plan: PurchasePlan) -> list[str]:
         closest = min(plan.tried, key=lambda purchase: (purchase.forecast.score, not purchase.add, purchase.cost))
         if closest.add:
             lines.append(f"Even after adding {describe_nodes(closest)}, {_waits(plan, closest.forecast)}.")
-        offered = {"", *(name for offer in request.offers for name in offer.partitions)}
-        lines += dict.fromkeys(
-            f"Partition {load.partition} is overloaded, and no offered node type joins it."
-            for load in plan.loads[1]
-            if load.share >= 1 and load.partition not in offered
-        )
         if plan.limits_prevent_targets:
             lines.append(
                 f"The remaining waits are caused by {CAUSE_LABELS[LIMITS]}. Without these limits, the targets "
                 "could be met. Raise the limits, and plan again."
             )
-    lines += _shortage(plan)
-    lines += [f"Caution: {doubt.reason}" for doubt in plan.waived]
-    return [*lines, *_cautions(plan)]
+    return [*lines, *_shortage(plan), *_alternatives(plan), *notes]
 
 
 def _chance(plan: PurchasePlan) -> list[str]:
@@ -229,7 +213,7 @@ def _trend_cautions(plan: PurchasePlan) -> list[str]:
             growth = min(GROWTH_MAX, max(DECLINE_MAX, trend * demand.months_from_middle(plan.request.months)))
             label = RESOURCE_LABELS[demand.resource]
             return [
-                f"Caution: the demand for {label} changed by {trend:+.1%} of its average per month, but the plan "
+                f"the demand for {label} changed by {trend:+.1%} of its average per month, but the plan "
                 f"assumes {demand.growth:+.0%} in total. If the trend continues, use --growth={growth:.0%}."
             ]
     return []
@@ -238,7 +222,9 @@ def _trend_cautions(plan: PurchasePlan) -> list[str]:
 def _busy_periods(plan: PurchasePlan) -> list[str]:
     """Explain a purchase for a load that does not change, and that today's cluster serves well enough overall."""
     missed = sum(not period.score.met for period in plan.today.periods)
-    if not (missed and plan.request.targets and plan.today.score.met and len(plan.by_month) == 1):
+    if not (
+        missed and plan.request.targets and plan.recommendation.add and plan.today.score.met
+    ) or plan.by_month.keys() - {0}:
         return []
     return [
         f"Today's cluster meets the targets over the history as a whole, but misses them in {missed} of "
@@ -309,14 +295,6 @@ def _other_budget(plan: PurchasePlan) -> list[str]:
     ]
 
 
-def _unit_cautions(plan: PurchasePlan) -> list[str]:
-    return [
-        f"Caution: the target {target.text} has no unit, so it is in seconds. Add m, h or d for another unit."
-        for target in plan.request.targets
-        if target.text[-1].isdigit() and 0 < target.target.bound < UNLIKELY_TARGET_S
-    ]
-
-
 def _pinned_caveats(plan: PurchasePlan) -> list[str]:
     pinned = plan.basis.pinned_services
     if not (pinned and (plan.request.down or plan.basis.failures is not None)):
@@ -327,59 +305,59 @@ def _pinned_caveats(plan: PurchasePlan) -> list[str]:
     ]
 
 
-def _failure_cautions(plan: PurchasePlan) -> list[str]:
-    plans_failures = plan.request.down or plan.basis.failures is not None
-    if plan.request.spare and not plans_failures and not plan.recommendation.add:
-        option = "--down 1" if plan.basis.replicas else "--failures"
-        return [f"Caution: --spare only adds to a purchase. To test whether a node can fail, use {option}."]
-    return []
-
-
-def _cautions(plan: PurchasePlan) -> list[str]:
+def cautions(plan: PurchasePlan) -> list[str]:
     """Return the reasons not to act on the recommendation, for readers who stop after the first section."""
-    lines = [*_unit_cautions(plan), *_failure_cautions(plan)]
     basis = plan.basis
+    request = plan.request
+    lines = [doubt.reason for doubt in plan.waived] + _trend_cautions(plan)
+    bare = [
+        goal.text for goal in request.targets if goal.text[-1].isdigit() and 0 < goal.target.bound < UNLIKELY_TARGET_S
+    ]
+    lines += [f"the target {text} has no unit, so it is in seconds. Add m, h or d for another unit." for text in bare]
+    if request.spare and not (request.down or basis.failures or plan.recommendation.add):
+        option = "--down 1" if basis.replicas else "--failures"
+        lines.append(f"--spare only adds to a purchase. To test whether a node can fail, use {option}.")
     loads_today = plan.loads[0]
     final_loads = plan.loads[-1]
     if basis.bad_lines:
         lines.append(
-            f"Caution: this result omits {plural(basis.bad_lines, 'unreadable line')} of the history, so the demand "
+            f"this result omits {plural(basis.bad_lines, 'unreadable line')} of the history, so the demand "
             "may be higher. Correct the file, and plan again."
         )
     if basis.jobs_left_out:
         lines.append(
-            f"Caution: this result omits {basis.jobs_left_out:,} of {plural(basis.jobs + basis.jobs_unserved, 'job')}, "
+            f"this result omits {basis.jobs_left_out:,} of {plural(basis.jobs + basis.jobs_unserved, 'job')}, "
             f"which the described nodes and settings cannot run. {basis.left_out_example}".rstrip()
         )
     if basis.jobs_unknown > NOTABLE_SHARE * (basis.jobs + basis.jobs_unknown) and plan.verdict != CANNOT_TELL:
-        lines.append(f"Caution: this result omits {plural(basis.jobs_unknown, 'job')} that never started.")
+        lines.append(f"this result omits {plural(basis.jobs_unknown, 'job')} that never started.")
     if basis.jobs_unserved and not any(load.kind == BATCH for load in loads_today):
-        lines.append("Caution: jobs were left waiting, and a history of less than a day cannot show the load.")
+        lines.append("jobs were left waiting, and a history of less than a day cannot show the load.")
     if basis.jobs and not basis.knows_memory and (any(plan.request.growth.values()) or plan.request.retire):
         lines.append(
-            "Caution: this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
+            "this result ignores memory, because the jobs have no memory requests. If the cluster allocates "
             "memory, it can be too optimistic. Export the jobs' memory, which is in AllocTRES in Slurm."
         )
     risen = [load.share for load in loads_today if load.has_risen and load.share >= HIGH_LOAD]
     if risen:
         lines.append(
-            f"Caution: the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
+            f"the load rose to {max(risen):.0%} at the end of the history. The forecast waits also reflect "
             "the quieter time before. If the rise is permanent, include it in --growth."
         )
     peak_load = max((load.share for load in final_loads if load.kind == BATCH), default=1.0)
     if basis.jobs_unserved and plan.recommendation.add and peak_load < NOTABLE_SHARE and plan.verdict != CANNOT_TELL:
         lines.append(
-            f"Caution: the load with the purchase is only {peak_load:.0%}. It may be sized for one large submission "
+            f"the load with the purchase is only {peak_load:.0%}. It may be sized for one large submission "
             "among the jobs that never started. Compare a plan without that submission."
         )
     overloaded = [load.partition for load in final_loads if load.kind == BATCH and load.share >= 1]
     if plan.meets_targets and (overloaded or plan.recommendation.forecast.unstable):
         where = ", ".join(dict.fromkeys(filter(None, overloaded)))
         queue = f"the queue of partition {where}" if where else "the queue"
-        lines.append(f"Caution: if this load lasts, {queue} still grows without bound.")
+        lines.append(f"if this load lasts, {queue} still grows without bound.")
     met, tried = plan.variations
     if plan.meets_targets and 2 * met < tried:
-        lines.append(f"Caution: the targets are met in only {met} of {tried} random variations of the future workload.")
+        lines.append(f"the targets are met in only {met} of {tried} random variations of the future workload.")
     return lines
 
 
@@ -434,10 +412,8 @@ def _spread(plan: PurchasePlan) -> list[str]:
         f"{format_wait(high_s)} (90% interval)."
         for metric, (low_s, high_s) in zip(plan.metrics, plan.confidence.intervals_s, strict=False)
     ]
-    if plan.basis.jobs_left_out and plan.decision.is_blocked:
-        return []  # The waits would omit the jobs that cannot run.
-    if not (plan.request.targets and not plan.decision.is_blocked):
-        return lines
+    if plan.decision.is_blocked or not plan.request.targets:
+        return [] if plan.decision.is_blocked else lines
     met, tried = plan.confidence.history
     if tried > 1:
         lines.append(f"The targets are met in {met} of the {tried} periods of the history, with the same growth.")
@@ -485,7 +461,7 @@ def _causes(plan: PurchasePlan) -> list[str]:
         main = [MAIN_CAUSES[plan.main_cause]]
     else:
         main = []
-    if plan.verdict == CANNOT_TELL and not _finding(plan):
+    if plan.verdict == CANNOT_TELL:
         main = ["These shares are unreliable too. For example, the backlog after an outage counts as a shortage."]
     if plan.recorded and plan.recorded.rules.limits and plan.causes[UNEXPLAINED] >= NOTABLE_SHARE:
         main.append("The unexplained share includes the waiting at the limits that the history suggests.")

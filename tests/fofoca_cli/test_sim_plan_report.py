@@ -82,7 +82,7 @@ def test_shortage_in_a_single_period_is_named(report):
 @pytest.mark.parametrize("options", [(), ("--budget", "3"), ("--model", "plain")])
 def test_jobs_that_need_the_retired_nodes_end_the_search(report, options):
     text = report(*CPU, *TARGET, "--retire", "g[1-2]", *options)
-    assert "12 of the 36 jobs fit no remaining or offered node" in text
+    assert "12 of the 36 jobs need the retired nodes" in text
     assert "needs 1 GPU" in text
 
 
@@ -93,10 +93,10 @@ def test_small_target_without_a_unit_has_a_caution(report, target, cautions):
     assert ("has no unit" in report(*CPU, *GPU, "--target", target)) == cautions
 
 
-def test_decisive_hidden_limit_is_the_headline_and_no_shortage(report):
+def test_decisive_hidden_limit_is_named_and_is_no_shortage(report):
     write_bursts(("ana", "cpu", 8, 2))
     text = report(*CPU, *TARGET)
-    assert text.startswith("Recommendation The user ana appears to have a 2-job limit")
+    assert "user ana never ran more than 2 jobs" in text
     assert "Other users" not in text
     assert "100%: not explained" in text
     assert "too few free cores" not in text
@@ -105,7 +105,6 @@ def test_decisive_hidden_limit_is_the_headline_and_no_shortage(report):
 def test_each_hidden_limit_is_counted_once(report):
     write_bursts(("ana", "cpu", 4, 1), ("bo", "cpu", 4, 1))
     text = report(*CPU, *TARGET)
-    assert text.startswith("Recommendation Limits on 2 users or accounts")
     assert "with such a limit: 1." in text
 
 
