@@ -119,7 +119,7 @@ def _passes_filters(parsed: ParsedOptions, node: NodeDocument) -> bool:
         and in_states
         and ("responding" not in parsed or alive)
         and ("dead" not in parsed or not alive)
-        and ("list-reasons" not in parsed or state in ("down", "draining", "drained") or node.get("withdrawn"))
+        and ("list-reasons" not in parsed or state in ("down", "draining", "drained") or bool(node.get("withdrawn")))
     )
 
 
