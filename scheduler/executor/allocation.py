@@ -90,6 +90,10 @@ class LocalAllocation:
         """Whether the allocation has neither finished nor begun to stop."""
         return self.result is None and not self.stopping
 
+    @property
+    def is_frozen(self) -> bool:
+        return self.frozen_for is not None or self.condition.frozen
+
     def gpu_usage(self, run_s: float | None = None) -> GpuUsage | None:
         """Return the usage of the task's GPUs in its whole run, or else so far."""
         if not self.gpus:

@@ -69,7 +69,7 @@ def _watts_by_task(gpu: GpuSample) -> list[float | None]:
 def _add(local: LocalAllocation, gpu: GpuSample, use: GpuUse, watts: float | None, elapsed_s: float) -> None:
     tallies = {tally.index: tally for tally in local.gpus}
     tally = tallies.get(gpu.index) or GpuTally(gpu.index, size_bytes=gpu.size_bytes)
-    if use.percent is not None:
+    if use.percent is not None and not local.is_frozen:
         busy_s = tally.busy_s + elapsed_s * use.percent / 100
         tally = replace(tally, measured_s=tally.measured_s + elapsed_s, busy_s=busy_s)
     if use.memory_bytes is not None:

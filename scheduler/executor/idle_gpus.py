@@ -57,8 +57,7 @@ class IdleGpus(NodePart):
         }
         for id_, periods in self._periods.items():
             local = self._allocations[id_]
-            is_paused = local.frozen_for or local.condition.frozen or not self._view.alive(local.allocation.home)
-            if not is_paused:
+            if not local.is_frozen and self._view.alive(local.allocation.home):
                 for period in periods.values():
                     period.length_s += elapsed_s
             if local.live and _has_requested_gpus(local):

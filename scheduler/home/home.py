@@ -156,14 +156,7 @@ class Home(Component):
         self._topology_waits = TopologyWaits(shared, jobs, self._replace_spec)
         self.volume_moves = VolumeMoves(shared, jobs, self._replace_spec)
         self.intake = Intake(
-            shared=shared,
-            jobs=jobs,
-            changed=self._changed,
-            eligibility=self.eligibility,
-            fast_path=self._fast_path,
-            queue_client=self.queue_client,
-            job_ids=self.job_ids,
-            quotas=self.quotas,
+            shared, jobs, self._changed, self.eligibility, self._fast_path, self.queue_client, self.job_ids, self.quotas
         )
         self.node_responses = NodeResponses(
             actions=actions,

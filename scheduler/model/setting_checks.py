@@ -130,28 +130,7 @@ def check_setting(name: str, value: AnySetting | None) -> None:
         _check_python(value)
     match value:
         case Partition():
-            require(
-                len(value.constraints) <= 8,
-                "constraints",
-                len(value.constraints),
-                "A partition can have at most 8 constraints.",
-            )
-            expected = "A job is cancelled only after a notice. Set gpu_idle_notice too."
-            require(
-                value.gpu_idle_notice_s or not value.gpu_idle_cancel_s,
-                "gpu_idle_cancel_s",
-                value.gpu_idle_cancel_s,
-                expected,
-            )
-            default_s = value.time_limit_default_s or 0
-            maximum_s = value.time_limit_max_s
-            expected = f"The value must not exceed time_limit_max_s, which is {maximum_s}."
-            require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
-            expected = "Services run without a time limit. Remove time_limit_max, or choose another partition."
-            require(maximum_s is None or not value.default_for_services, "default_for_services", True, expected)
-            expected = "Use ALL, NONE, or names of limits, such as STACK,NOFILE."
-            require(_ULIMITS.fullmatch(value.propagate), "propagate", value.propagate, expected)
-            require(value.mpi in ("", "none", "pmi2", "pmix"), "mpi", value.mpi, "Use pmix, pmi2 or none.")
+            _check_partition(value)
         case Reservation():
             require(1 <= len(value.nodes) <= NAMES_MAX, "nodes", len(value.nodes), f"List 1 to {NAMES_MAX} nodes.")
             require(
@@ -163,6 +142,31 @@ def check_setting(name: str, value: AnySetting | None) -> None:
             require(
                 short_name == "default", "name", short_name, f"There is only one {kind} setting. Use {kind}/default."
             )
+
+
+def _check_partition(value: Partition) -> None:
+    require(
+        len(value.constraints) <= 8,
+        "constraints",
+        len(value.constraints),
+        "A partition can have at most 8 constraints.",
+    )
+    expected = "A job is cancelled only after a notice. Set gpu_idle_notice too."
+    require(
+        value.gpu_idle_notice_s or not value.gpu_idle_cancel_s,
+        "gpu_idle_cancel_s",
+        value.gpu_idle_cancel_s,
+        expected,
+    )
+    default_s = value.time_limit_default_s or 0
+    maximum_s = value.time_limit_max_s
+    expected = f"The value must not exceed time_limit_max_s, which is {maximum_s}."
+    require(maximum_s is None or default_s <= maximum_s, "time_limit_default_s", default_s, expected)
+    expected = "Services run without a time limit. Remove time_limit_max, or choose another partition."
+    require(maximum_s is None or not value.default_for_services, "default_for_services", True, expected)
+    expected = "Use ALL, NONE, or names of limits, such as STACK,NOFILE."
+    require(_ULIMITS.fullmatch(value.propagate), "propagate", value.propagate, expected)
+    require(value.mpi in ("", "none", "pmi2", "pmix"), "mpi", value.mpi, "Use pmix, pmi2 or none.")
 
 
 def _check_python(policy: Policy) -> None:

@@ -1,5 +1,6 @@
 """Fofoca's task history can be exported as CSV or SWF and read back as a trace."""
 
+import csv
 import io
 from pathlib import Path
 from typing import Any
@@ -140,7 +141,9 @@ def test_each_attempt_of_each_array_task_waits_from_its_own_eligible_time(tmp_pa
 
 @pytest.mark.parametrize("runs", ["1", "5/3", "a/b"])
 def test_invalid_earlier_run_is_a_bad_line(runs: str, history: Path) -> None:
-    header, first, *others = history.read_text().splitlines()
-    history.write_text("\n".join([header, first + runs, *others]))
+    rows = list(csv.reader(history.read_text().splitlines()))
+    rows[1][rows[0].index("earlier_runs")] = runs
+    with history.open("w") as out:
+        csv.writer(out).writerows(rows)
     with pytest.raises(BadTrace, match="is not START/END"):
         read_batch(history, strict=True)

@@ -67,7 +67,9 @@ def documents() -> Rows:
     """Yield the fields of API requests and responses."""
     yield from struct(import_module("node.api.schema.job_schema").JobBody, "sent job")
     modules = ("cluster.keys", "workloads.sites", "schema.documents", "schema.image_documents")
-    modules += ("schema.step_documents",) if find_spec("node.api.schema.step_documents") else ()
+    modules += tuple(
+        name for name in ("schema.step_documents", "schema.node_documents") if find_spec(f"node.api.{name}")
+    )
     documents = {name: kind for module in modules for name, kind in vars(import_module(f"node.api.{module}")).items()}
     for name, kind in documents.items():
         if inspect.isclass(kind) and issubclass(kind, msgspec.Struct) and name.endswith("Document"):

@@ -13,7 +13,8 @@ from node.api.framework.forward import JOB_ID_MAX, at_node
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import DELEGATED, RequestContext
 from node.api.framework.routes import LocalHandler, ResponseType, route
-from node.api.schema.documents import MemberDocument, NodeDocument, NodeOrderDocument, VersionDocument
+from node.api.schema.documents import VersionDocument
+from node.api.schema.node_documents import MemberDocument, NodeDocument, NodeOrderDocument
 from node.api.storage.images import list_cluster_images
 from node.api.workloads.drain_check import check_drain
 from node.base import logs

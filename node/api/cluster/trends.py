@@ -9,7 +9,7 @@ from node.api.framework.forward import at_host
 from node.api.framework.parameters import Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
-from node.api.schema.documents import Amounts
+from node.api.schema.node_documents import Amounts
 from node.driver.load_history import LoadHistory
 from node.driver.trends import SPANS, TrendStep
 

@@ -14,7 +14,7 @@ import trio
 from cluster.host_status import SLEEP_STATES, HomeStatus
 from cluster.hosts import HostProfile
 from node.api.framework.services import Services
-from node.api.schema.documents import (
+from node.api.schema.node_documents import (
     Amounts,
     GpuLoadDocument,
     MemberDocument,

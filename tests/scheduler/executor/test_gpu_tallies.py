@@ -1,7 +1,8 @@
 """A node adds up the readings of its GPUs, and gossips their load only with other changes."""
 
 from scheduler.model.actions import Publish
-from scheduler.model.events import GpuSample, GpusMeasured, GpuUse
+from scheduler.model.condition import Condition
+from scheduler.model.events import ContainerCondition, GpuSample, GpusMeasured, GpuUse
 from scheduler.model.gpu_usage import GpuLoad, GpuUsage, combine, combine_measured
 from tests.scheduler.executor.pressure_harness import Node, of_type
 
@@ -27,6 +28,15 @@ def test_gap_does_not_outweigh_other_readings_and_idle_tasks_share_the_power() -
     for pause_s, percent in ((10, 100), (3600, 0), (10, None)):
         read(node, pause_s, GpuSample(0, GpuUse(percent), tasks, watts=100.0))
     assert node.machine.gpu_usage(ids[0]) == GpuUsage(1, 0.25, energy_joules=2500)
+
+
+def test_frozen_time_does_not_lower_the_utilization() -> None:
+    node = Node()
+    id_ = node.run()
+    read(node, 5, GpuSample(0, GpuUse(80), ((id_, GpuUse()),)))
+    node.handle(ContainerCondition(id_, Condition(frozen=True)))
+    read(node, 5, GpuSample(0, GpuUse(0), ((id_, GpuUse()),)))
+    assert node.machine.gpu_usage(id_) == GpuUsage(1, 0.8)
 
 
 def test_unmeasured_rank_makes_the_total_unknown_but_an_unmeasured_task_is_omitted() -> None:
