@@ -38,6 +38,7 @@ class DeviceGuard(NodePart):
         self._is_measurable: dict[str, bool] = {}
         """The GPUs for which parts have shown whether the memory of a task can be measured."""
         self._unmeasured_s: dict[str, float] = {}
+        """The time since which every reading of a GPU has lacked the memory of a part."""
         self._disturbed_s: dict[AllocationId, float] = {}
         """The time of the last reading in which a task's neighbour exceeded its part."""
         self._excuses = Counter[tuple[int, int]]()
@@ -62,6 +63,7 @@ class DeviceGuard(NodePart):
         return replace(event, gpus=tuple(gpus))
 
     def on_gpus_measured(self, fx: Effects, event: GpusMeasured) -> None:
+        earlier_s, self._unmeasured_s = self._unmeasured_s, {}
         for sample in event.gpus:
             for id_, use in sample.tasks:
                 local = self._allocations.get(id_)
@@ -74,9 +76,8 @@ class DeviceGuard(NodePart):
                     self._is_measurable[gpu] = True
                     self._enforce(fx, local, use.memory_bytes)
                 elif use.memory_bytes is None and sample.use.memory_bytes is not None:  # The driver responds.
+                    self._unmeasured_s[gpu] = earlier_s.get(gpu, fx.now)
                     self._on_unmeasured(fx, local, sample.index)
-                else:
-                    self._unmeasured_s.pop(gpu, None)
 
     def _enforce(self, fx: Effects, local: LocalAllocation, used_bytes: int) -> None:
         allocation = local.allocation
@@ -96,7 +97,7 @@ class DeviceGuard(NodePart):
         """End the sharing of a GPU on which nothing would keep a task within its part."""
         (gpu,) = local.allocation.gpus
         text = f"gpu {index} of {self._me}: {UNMEASURABLE}"
-        if gpu not in self._is_measurable and fx.now - self._unmeasured_s.setdefault(gpu, fx.now) >= UNMEASURED_MAX_S:
+        if gpu not in self._is_measurable and fx.now - self._unmeasured_s[gpu] >= UNMEASURED_MAX_S:
             self._is_measurable[gpu] = False
             fx.notify(Notice(NoticeKind.DEVICE_ERROR, text, node=self._me))
         if not self._is_measurable.get(gpu, True) and not local.stopping:

@@ -7,9 +7,9 @@ from pathlib import Path
 
 import psutil
 import pytest
-from tests.end_to_end.stub_lab import stub_lab
 
 from tests.end_to_end.command_line import CommandLine
+from tests.end_to_end.stub_lab import stub_lab
 from tests.node.host.nvml_stub import StubDriver
 from tests.waiting import eventually
 

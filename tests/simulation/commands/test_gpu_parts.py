@@ -3,11 +3,16 @@
 import csv
 import re
 from pathlib import Path
+from typing import Any
 
 import pytest
 from msgspec.structs import replace
 
+from fofoca.functions.watcher import crash_of
+from node.containers.allocations.resources.device_grants import DeviceGrants
+from node.host import device_watch
 from node.host.devices import nvidia_driver
+from node.host.devices.device_instances import Instances, describe_instances
 from node.host.devices.nvidia_driver import GpuProcess, NvidiaDriver, Reading
 from scheduler.executor.device_guard import AFTERMATH_S, EXCUSES_MAX
 from tests.node.containers.runtime.fake_runtime import pid_of
@@ -137,6 +142,56 @@ def test_gap_in_the_measurements_evicts_no_part(shell: Shell, gpus: SharedGpus) 
     gpus.used[job] = None
     shell.advance(120)
     assert [run.attempt for run in shell.running(job)] == [1]
+
+
+@with_shell
+def test_short_gaps_do_not_add_up(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    for _ in range(3):
+        job = shell.submit("--image", "busybox", "--gpu-memory", "10G", "--", "serve")
+        gpus.used[job] = None
+        shell.advance(10)
+        shell.finish(job)
+        shell.advance(30)
+        assert shell.attempts(job) == [1]
+
+
+@with_shell
+def test_task_is_not_killed_where_the_kernel_limits_it(
+    shell: Shell, gpus: SharedGpus, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(DeviceGrants, "_memory_region", lambda *_: "nvidia/0000:01:00/vidmem")
+    gpus.start(shell)
+    job = start(shell)
+    gpus.used[job] = 10 * GIB + 1
+    shell.advance(30)
+    assert [run.attempt for run in shell.running(job)] == [1]
+
+
+@with_shell
+def test_image_waits_for_a_cdi_spec(shell: Shell, gpus: SharedGpus, monkeypatch: pytest.MonkeyPatch) -> None:
+    def only_by_driver(*arguments: Any, **options: Any) -> Instances:
+        return {
+            "gpu": [replace(gpu, needs_host_software=True) for gpu in describe_instances(*arguments, **options)["gpu"]]
+        }
+
+    monkeypatch.setattr(device_watch, "describe_instances", only_by_driver)
+    gpus.start(shell)
+    jobs = [shell.submit("--image", "busybox", option, "--", "serve") for option in ("--gpus=1", "--gpu-memory=1G")]
+    start(shell, "")
+    assert shell.running(sbatch(shell.login("ana"), "--gres=gpu:1"))
+    for job in jobs:
+        assert shell.task(job)["attempt"] == 0
+        assert "no CDI spec" in shell.output(f"fofoca job explain {job}")
+
+
+@with_shell
+def test_python_call_that_exceeds_its_part_is_advised_to_request_more(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    job = shell.client().submit("serve", image="busybox", gpu_memory="1G")
+    gpus.used[job.id] = 2 * GIB
+    status = job.wait(check=False)
+    assert "larger gpu_memory=" in str(crash_of(status, job.tasks()[0]))
 
 
 @with_shell
