@@ -22,6 +22,7 @@ from scheduler.model.condition import SUSPENDED
 from scheduler.model.errors import InvalidSpec, OperationNotAllowed
 from scheduler.model.events import ContainerEnded
 from scheduler.model.gpu_usage import GpuUsage
+from scheduler.model.gpus import NO_NEED
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.job_id import home_number
 from scheduler.model.job_warning import WarningCode, WarningText, as_advice, as_cost, as_delay
@@ -528,7 +529,8 @@ class Queries(LedgerQueries, WorkloadQueries):
             text = f"--qos={spec.queueing.qos} is ignored: the only QOS is {DEFAULT_QOS}"
             warnings.append(as_advice(text, WarningCode.QOS_IGNORED))
         warnings += self._memory_warnings(queued)
-        plain = spec.gang is None and next(self._parts.settings.settings.of_kind(Partition), None) is None
+        has_partitions = next(self._parts.settings.settings.of_kind(Partition), None) is not None
+        plain = spec.gang is None and spec.gpu == NO_NEED and not has_partitions
         reserved = self._parts.job_policy.reservations.reserved_nodes(spec, now)
         if plain and not reserved and self._parts.view.is_feasible(spec.request, requirements(spec)):
             return warnings  # Fast path for almost all jobs.

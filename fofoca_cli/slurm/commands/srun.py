@@ -50,6 +50,7 @@ lazy from fofoca_cli.slurm.options.request import node_constraints
 lazy from node.api.schema.syntax import parse_constraints
 lazy from scheduler.placement.fit import first_unmet
 
+GPU_SELECTORS = ("CUDA_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ZE_AFFINITY_MASK")
 OPTIONS_APPLIED = "FOFOCA_OPTIONS_APPLIED"
 """This variable is set for the steps of a heterogeneous job that was created from the same options."""
 
@@ -216,6 +217,8 @@ def _in_new_job(components: Sequence[ParsedOptions]) -> int:
     if "test-only" in parsed:
         return print_expected_start(agents, request)
     placeholder = NewAllocation(agents, request, quiet="quiet" in parsed, within_s=immediate_timeout_s(parsed))
+    for name in GPU_SELECTORS:  # The job has received them, and its nodes pass on those that apply.
+        os.environ.pop(name, None)
     code = 1
     try:
         if len(components) > 1:

@@ -226,6 +226,13 @@ def test_task_does_not_start_after_a_failed_prolog(prolog: str) -> None:
     assert (ran.returncode, ran.stdout) == (1, b"")
 
 
+def test_remote_tasks_number_gpus_as_their_node_does(job: Job) -> None:
+    job.environment["CUDA_DEVICE_ORDER"] = "PCI_BUS_ID"
+    parsed = SRUN.parse(["-n1", "printenv", "CUDA_DEVICE_ORDER"])
+    instructions = encode_launch_spec(parsed, step_request(parsed, ALLOCATION), 3, 0, {}, "/").decode()
+    assert job("--part", text=instructions)[1] == ["PCI_BUS_ID"]
+
+
 def test_remote_srun_reads_its_launch_spec_and_then_passes_on_stdin(job: Job) -> None:
     parsed = SRUN.parse(
         ["-l", "-n4", "-N2", "sh", "-c", "echo $SLURM_PROCID $SLURM_NODEID $A $PWD $SLURMD_NODENAME; cat"]

@@ -254,6 +254,16 @@ def test_shards_are_parts(shell: Shell, gpus: SharedGpus) -> None:
     assert not shell.running(sbatch(user, "--gres=shard:t4:1"))
 
 
+@pytest.mark.parametrize("command", ["submit", "submit --gpus 1", "service deploy model --detach"])
+@with_shell
+def test_request_that_no_gpu_can_satisfy_gets_a_warning(shell: Shell, gpus: SharedGpus, command: str) -> None:
+    gpus.start(shell)
+    assert (
+        "waits until the cluster changes"
+        in shell.run(f"fofoca {command} --image busybox --gpu-memory 141G -- serve").err
+    )
+
+
 @with_shell
 def test_partition_sets_the_size_of_a_shard(shell: Shell, gpus: SharedGpus) -> None:
     gpus.start(shell)

@@ -23,7 +23,7 @@ enum { DIRECTIVE_BYTES_MAX = 32 << 20, MPI_DEFAULTS = sizeof MPI_DEFAULT_NAMES /
 /* Return whether a variable is node-specific. The local value then overrides the step's value. */
 static int is_node_variable(const char *variable) {
     const char *names[] = {"FOFOCA_",     "SLURMD_",     "CUDA_VISIBLE", "ROCR_VISIBLE",
-                           "HIP_VISIBLE", "ZE_AFFINITY", "HOSTNAME="};
+                           "HIP_VISIBLE", "ZE_AFFINITY", "HOSTNAME=",    "CUDA_DEVICE_ORDER="};
     for (size_t each = 0; each < sizeof names / sizeof *names; each++) {
         if (!strncmp(variable, names[each], strlen(names[each]))) {
             return 1;
