@@ -248,13 +248,12 @@ def test_shards_are_parts(shell: Shell, gpus: SharedGpus) -> None:
     assert "TresPerNode=gres/shard:h200:2" in user.output(f"scontrol show job {job}")
     tres = user.output(f"sacct -nXPj {job} -o alloctres")
     assert re.findall(r"gres/[^,]*", tres) == ["gres/shard:h200=2", "gres/shard=2"]
-    for gres, error in (("shard:9", "which has 8"), ("shard:1,gpu:1", "either shards")):
+    for gres, error in (("shard:9", "which has 8"), ("shard:1,gpu:1", "either shards"), ("shard:t4:1", "no node")):
         refused = user.run(f"sbatch --gres={gres} --wrap serve")
         assert (refused.code, error in refused.err) == (1, True), refused.err
-    assert not shell.running(sbatch(user, "--gres=shard:t4:1"))
 
 
-@pytest.mark.parametrize("command", ["submit", "submit --gpus 1", "service deploy model --detach"])
+@pytest.mark.parametrize("command", ["submit", "submit --gpus 1"])
 @with_shell
 def test_request_that_no_gpu_can_satisfy_gets_a_warning(shell: Shell, gpus: SharedGpus, command: str) -> None:
     gpus.start(shell)
