@@ -1,7 +1,7 @@
 """Forecast the changes that could replace a purchase, and find the nodes that each would still need."""
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 
 from msgspec.structs import replace
 
@@ -21,7 +21,7 @@ from sim.purchase.future import Future
 from sim.purchase.result import Alternative
 from sim.purchase.study import Study
 from sim.purchase.useful_offers import ample_cluster
-from sim.replay.jobs import AGENTS
+from sim.replay.jobs import AGENTS, Schedule
 from sim.results.lost_work import cpu_use
 from sim.text_files import Findings
 
@@ -45,9 +45,10 @@ def find_alternatives(study: Study, fleet: Fleet, margin: float | None) -> list[
         trials = {name: trial for name, trial in trials.items() if not study.forecaster.exclusion(trial, study.nothing)}
     study.forecaster.all((trial.first_draws(1), study.nothing) for trial in trials.values())
     policies = [_forecast(study, name, trial, study.nothing, margin) for name, trial in trials.items()]
+    before = cache(_on_todays_nodes(study, history).replay)
     # The fast queue cannot simulate jobs that slow each other down.
     savings = [
-        next(filter(None, (_saving(study, *change, fleet, margin) for change in variants)), None)
+        next(filter(None, (_saving(study, *change, fleet, margin, before) for change in variants)), None)
         for variants in (
             _savings(study.future.scenario, study.forecaster.demand.loads(scenario, {})) if study.is_thorough else ()
         )
@@ -104,29 +105,33 @@ def _overcommit(scenario: Scenario, label: str, factor: float) -> tuple[str, Sce
     )
 
 
-def _saving(study: Study, name: str, changed: Scenario, fleet: Fleet, margin: float | None) -> Alternative | None:
+def _saving(
+    study: Study, name: str, changed: Scenario, fleet: Fleet, margin: float | None, before: Callable[[], Schedule]
+) -> Alternative | None:
     """Return the forecast and the pessimistic case of a change to the jobs or nodes, unless the change does harm."""
     demand = Demand(ample_cluster(changed, study.expansion), study.periods.edges_s[-1])
     trial = study.draw(name, study.future._replace(scenario=changed), study.method)._replace(demand=demand)
     if not changed.has_contention:
         return _forecast(study, name, trial, fleet, margin)
     trial = trial.first_draws(1)  # Jobs that slow each other down need the slow queue.
+    plain, after = (_on_todays_nodes(study, side) for side in (study.trial, trial))
+    comparison = compare_once(plain, after, before())
+    # Sharing is each user's choice, so its pessimistic case informs the reader. A ratio applies to all jobs.
+    if harm_of(comparison) or (changed.overcommits and pessimistic_harm_of(comparison)):
+        return None
     alternative = _forecast(study, name, trial, fleet, margin)
     if alternative.purchase is None:
         return alternative
     add = alternative.purchase.add
     nodes = tuple(max(0, add.get(offer.node.name, 0) - study.request.spare) for offer in study.request.offers)
-    sides = (
-        study.forecaster.bought(side.future, nodes)[0].with_workload(side.draws[0].work)
-        for side in (study.trial, trial)
-    )
-    comparison = compare_once(*sides)
-    # Sharing is each user's choice, so its pessimistic case informs the reader. A ratio applies to all jobs.
-    if harm_of(comparison) or (changed.overcommits and pessimistic_harm_of(comparison)):
-        return None
     future = trial.future._replace(scenario=changed._replace(is_pessimistic=True))
     worst = study.forecaster.get(trial._replace(name=f"{name}, pessimistic", future=future), nodes).forecast
     return alternative._replace(pessimistic=worst, pessimistic_harm=pessimistic_harm_of(comparison))
+
+
+def _on_todays_nodes(study: Study, trial: Trial) -> Scenario:
+    scenario, _ = study.forecaster.bought(trial.future, study.nothing)
+    return scenario.with_workload(trial.draws[0].work)._replace(fast=None)
 
 
 def _forecast(study: Study, name: str, trial: Trial, fleet: Fleet, margin: float | None) -> Alternative:

@@ -317,7 +317,9 @@ class _Planner(Study):
         ):  # A ratio is judged on the same nodes and jobs, so that growth does not count against it.
             plain, _ = self.forecaster.bought(future_of(self.today, self.request, self.request.months), fleet)
             verdict = verdict._replace(
-                objections=ratio_objections(compare_once(plain.with_workload(work), bought, after=after))
+                objections=ratio_objections(
+                    compare_once(plain.with_workload(work)._replace(fast=None), bought, after=after)
+                )
             )
         if self.forecaster.get(self.trial, fleet).forecast.score.unrunnable:
             # Jobs that lack nodes already miss the targets, and the plan then names the nodes or the budget to add.
@@ -545,6 +547,8 @@ class _Planner(Study):
             notes.append(
                 f"A target needs more jobs to hold separately for {', '.join(sorted(minor))}, unless it names them."
             )
+        if not self.is_thorough and any(usage.cpu or usage.gpu for usage in work.usage):
+            notes.append("For so many jobs, try --share-gpus, --smaller-requests and --overcommit in separate plans.")
         if self.periods.representatives:
             notes.append(
                 f"The forecasts replay {len(set(self.periods.representatives))} of the {self.periods.parts} periods, "
@@ -571,8 +575,5 @@ class _Planner(Study):
             notes.append("The trace records only processors, so the nodes are simulated as one pool of processors.")
         if self.today.uses_fast_queue and self.failures is None:
             notes.append("A faster approximation of the queue was used. --exact turns this off.")
-        if self.failures is None:
-            notes.append("No node fails.")
-        if request.spare:
-            notes.append("The forecasts do not use the spare nodes.")
-        return notes
+        notes += ["No node fails."] * (self.failures is None)
+        return notes + ["The forecasts do not use the spare nodes."] * bool(request.spare)

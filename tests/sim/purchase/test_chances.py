@@ -110,8 +110,8 @@ def test_chart_agrees_with_the_plan_for_a_budget():
         limited = sim.plan_purchase(site(), request(budget=budget))
         assert limited.chance == curve[budget] < 0.8
         assert limited.needed.add == plan.recommendation.add
-    assumed = demand_chart["series"][1]["points"]
-    assert assumed[-1][1] == pytest.approx(1.3 * assumed[0][1])
+    recorded, grown, *_ = (series["points"] for series in demand_chart["series"])
+    assert grown[0][1] == pytest.approx(1.3 * recorded[0][1])
 
 
 def test_chance_of_buying_nothing_depends_on_the_headroom():
