@@ -502,6 +502,8 @@ def _describe_first_failure(job: Job) -> str:
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     """List the reasons why nodes cannot accept a task, and any other reasons why it is not placed."""
     causes = [dimension.describe(diagnosis.nodes) for dimension in diagnosis.exhausted()]
+    if diagnosis.with_foreign_gpus:
+        causes.append("a GPU of other jobs has space, but sharing it needs share_gpus=true in both partitions")
     if headroom := diagnosis.describe_headroom():
         causes.append(headroom)
     causes += [describe_excluded(count, text) for text, count in _excluded(job, diagnosis)]

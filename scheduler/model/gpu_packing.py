@@ -245,6 +245,12 @@ def gpu_room(free: Extra) -> GpuRoom:
     return GpuRoom(len(devices) - len(shared), shared)
 
 
+def fits_beside_other_group(part: Dimension, free: Extra) -> bool:
+    """Return whether only its sharing group keeps a part off one of a node's GPUs."""
+    others = (device for device in _devices_in(free) or () if device.group not in (None, part.group))
+    return bool(_fitting((Device(device.kind, device.used_mib) for device in others), part))
+
+
 def without_idle_gpus(free: Resources) -> Resources:
     """Return a free vector in which only the parts fit that need no idle GPU."""
     idle = (device for device in _devices_in(free.extra) or () if device.group is None)

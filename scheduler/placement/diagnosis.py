@@ -10,7 +10,8 @@ from collections.abc import Iterable, Mapping
 import msgspec
 
 from scheduler.model.formatting import pluralize
-from scheduler.model.gpus import GPU
+from scheduler.model.gpu_packing import fits_beside_other_group
+from scheduler.model.gpus import GPU, part_of
 from scheduler.model.job import Constraint
 from scheduler.model.resources import GPU_MEMORY, GPU_SHARE, Resources, format_amount
 from scheduler.placement.cluster_view import ClusterView
@@ -111,6 +112,8 @@ class Diagnosis:
         self.excluded: dict[str, int] = {}
         self.largest: dict[str, int] = {}
         """For each insufficient resource, the most that one of the affected nodes could provide when empty."""
+        self.with_foreign_gpus = 0
+        """The number of nodes with space for the task's part on a GPU that it may not share."""
         self.short_headrooms: list[int] = []
         """The memory headroom in bytes of each node that has too little for an evicted task."""
         self.too_small: dict[str, list[Shortage]] = {}
@@ -155,6 +158,8 @@ class Diagnosis:
         node_shortages = list(shortages(self._request, node.free))
         if not node_shortages and self._check_headroom(node):
             self.fitting += 1
+        if node_shortages and (part := part_of(self._request)):
+            self.with_foreign_gpus += fits_beside_other_group(part, node.free.extra)
         lasting = list(shortages(self._request, node.largest)) if node_shortages else []
         # A busy node can lack GPUs in one way, and be too small in another.
         by_dimension = {short.dimension: short for short in (*lasting, *node_shortages)}

@@ -116,6 +116,7 @@ def test_waiting_jobs_have_true_reasons() -> None:
     assert "gpu on 1 of 1 nodes (requested 1, at most 0 free)" in whole
     assert "(requested 50%, at most 25% free)" in fraction
     assert "never" not in part + whole + fraction
+    assert "share_gpus" not in part
     assert "could never fit" in oversized
     explanation = cluster.agent("n1").explain(jobs[-1], cluster.world.kernel.now)
     assert (
@@ -156,6 +157,7 @@ def test_users_share_only_if_both_partitions_allow_it(first: str, second: str, c
     waiting = cluster.submit("n1", job(8, partition=second), owner="ben")
     assert len(running(cluster)) == count
     assert cluster.agent("n1").job(waiting).tasks[0].attempt == count - 1  # A refusal would use an attempt.
+    assert ("needs share_gpus=true" in reason(cluster, waiting)) == (count == 1)
 
 
 def test_waiting_part_follows_its_partition() -> None:
