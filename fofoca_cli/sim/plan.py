@@ -24,7 +24,7 @@ lazy from sim.planning.cluster import warn_about_node_sizes
 lazy from sim.planning.loads import RESOURCE_LABELS
 lazy from sim.purchase.live import TREND_DAYS_MIN, service_trend
 lazy from sim.purchase.offers import parse_offer
-lazy from sim.purchase.overview import Table, appendix_tables, demand_lines, describe_demand, overview
+lazy from sim.purchase.overview import Table, demand_lines, describe_demand, overview
 lazy from sim.purchase.planner import plan_purchase
 lazy from sim.purchase.report import purchase_report
 lazy from sim.purchase.request import GROWTH_MAX, PurchaseRequest, parse_wait_target
@@ -215,7 +215,6 @@ def _print_plan(result: PurchasePlan) -> None:
         return "\n".join([table.title, *(f"  {line}" for line in table.lines()), _indent(table.text)]).rstrip()
 
     recommendation, *appendix = (f"{heading}\n{_indent(text)}" for heading, text in summary(result))
-    appendix = [*map(format_table, appendix_tables(result)), *appendix]
     tables = list(map(format_table, overview(result)))
     if demand := result.demand:
         lines = [*demand_lines(demand), describe_demand(demand, result.request.months)]

@@ -42,15 +42,8 @@ def overview(plan: PurchasePlan) -> list[Table]:
     if plan.rules_out_change:
         return []
     waste = (Table(title, "", columns[1:], rows) for title, columns, rows in plan.waste.tables())
-    return [
-        table for table in (*waste, _options(plan), _alternatives(plan), _groups(plan), _recorded_waits(plan)) if table
-    ]
-
-
-def appendix_tables(plan: PurchasePlan) -> list[Table]:
-    if plan.rules_out_change:
-        return []
-    return [table] if (table := _loads(plan)) else []
+    tables = *waste, _options(plan), _alternatives(plan), _groups(plan), _loads(plan), _recorded_waits(plan)
+    return list(filter(None, tables))
 
 
 def _loads(plan: PurchasePlan) -> Table | None:

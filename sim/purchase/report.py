@@ -5,7 +5,7 @@ from typing import Any
 
 from sim.planning.loads import RESOURCE_LABELS
 from sim.purchase.history import WeeklyDemand
-from sim.purchase.overview import appendix_tables, describe_demand, overview
+from sim.purchase.overview import describe_demand, overview
 from sim.purchase.result import CANNOT_TELL, PurchasePlan
 from sim.purchase.summary import describe_load, summary
 from sim.purchase.wording import RESOURCE_UNITS, describe_chance, money
@@ -24,6 +24,7 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
         answer = []
         if plan.chances is not None and plan.chance is not None:
             answer.append(f"The chance of meeting the targets is {describe_chance(plan.chances, plan.chance)}.")
+        answer += [line for line in details if line.startswith(("Without new hardware: ", "With fewer nodes: "))][:1]
     else:  # Without a sufficient purchase, the reasons are the answer.
         answer = [line for line in details if not line.startswith(CAUTION)]
     cautions = [line.removeprefix(CAUTION) for line in details if line.startswith(CAUTION)]
@@ -40,7 +41,6 @@ def purchase_report(plan: PurchasePlan, title: str, notes: Sequence[str] = ()) -
     if plan.verdict != CANNOT_TELL and not plan.rules_out_change:
         parts += _order(plan)
     parts.append({"kind": "divider", "title": "Appendix"})
-    parts += [_table(*table) for table in appendix_tables(plan)]
     parts.append({"kind": "answers", "pairs": appendix})
     targets = " and a ".join(target.describe() for target in plan.request.targets)
     goal = f" for a {targets}" if targets else ""
@@ -105,7 +105,8 @@ def _demand_chart(plan: PurchasePlan, demand: WeeklyDemand) -> Part:
         {"name": name, "points": [(1, size), (len(weeks), size)], "dashed": True} for name, size in lines.items()
     ]
     title = f"Weekly demand for {RESOURCE_LABELS[demand.resource]}"
-    return _chart(title, describe_demand(demand, plan.request.months), "week of the history", "amount", series)
+    caption = describe_demand(demand, plan.request.months)
+    return _chart(title, caption, "week of the history", "amount", series) | {"whole": True}
 
 
 def _cost_chart(plan: PurchasePlan) -> list[Part]:

@@ -1,6 +1,7 @@
 """The commands that advise take a cluster in one way, and judge each partition."""
 
 import json
+import re
 import runpy
 from pathlib import Path
 from random import Random
@@ -10,6 +11,7 @@ import pytest
 from tests.fofoca_cli.test_sim_verdict import HOUR_S, Fofoca, document, job, text, write
 from tests.sim.results.test_report_page import data_of
 
+ROOT = Path(__file__).parents[2]
 CONF = """\
 NodeName=n[1-2] CPUs=8 RealMemory=8000
 NodeName=g1 CPUs=8 RealMemory=8000 Gres=gpu:1
@@ -146,8 +148,11 @@ def test_placement_means_the_agents_policy_for_pods_too(fofoca: Fofoca) -> None:
 
 @pytest.mark.slow
 def test_compare_and_plan_agree_on_the_example_site(fofoca: Fofoca) -> None:
-    example = runpy.run_path(str(Path(__file__).parents[2] / "examples/capacity-plan/gpu_site.py"))
+    example = runpy.run_path(str(ROOT / "examples/capacity-plan/gpu_site.py"))
     example["main"]()
+    guide = (ROOT / "docs/guides/capacity-planning.md").read_text()
+    waste = fofoca("sim", "compare", "jobs.txt", "slurm.conf", "--runs", "2").out
+    assert re.findall(r"(?m)^account course .*", waste) == re.findall(r"(?m)^account course .*", guide) != []
     offer = "gpu:cpu=32,memory=256G,gpus=4,price=1"
     common = f"jobs.txt slurm.conf --since 14d --growth 30% --node-type {offer}"
     plan = document(fofoca, f"plan {common} --target gpu:p95_wait<4h --confidence 0")["recommendation"]
@@ -155,3 +160,14 @@ def test_compare_and_plan_agree_on_the_example_site(fofoca: Fofoca) -> None:
     wait = compared["groups"]["gpu"]["p95_wait_s"]
     assert compared["validation"]["verdict"] == "good"
     assert plan["waits"]["gpu:p95_wait_s"] == pytest.approx(wait["after"], abs=wait["noise"])
+
+
+def test_plan_draws_the_weeks_of_the_history_against_both_capacities(fofoca: Fofoca) -> None:
+    write(job(step * 12 * HOUR_S, run_s=10 * HOUR_S, limit_min=601, **ON_GPU) for step in range(45))
+    options = f"--growth 100% --node-type {GPU_NODE} --target p95_wait<99h --confidence 0 --report page.html"
+    added = document(fofoca, f"plan dump slurm.conf {options}")["recommendation"]["add"]["g"]
+    (row,) = (part for part in data_of(Path("page.html").read_text())["parts"] if part["kind"] == "row")
+    series = {line["name"]: line["points"] for line in row["parts"][-1]["series"]}
+    assert series["capacity today"] == [[1, 1], [3, 1]]
+    assert series["planned capacity"] == [[1, 1 + added], [3, 1 + added]]
+    assert series["with growth"][0] == pytest.approx([1, 2 * 10 / 12])
