@@ -181,6 +181,4 @@ async def test_stopped_watch_leaves_no_reader(stub: StubDriver) -> None:
         await watch.check()
         assert readers()
         nursery.cancel_scope.cancel()
-    with trio.fail_after(5):
-        while readers():
-            await trio.sleep(0.01)
+    await until(lambda: not readers())
