@@ -24,7 +24,7 @@ from scheduler.overcommit.relief import EvictionCandidate, choose_victim, is_evi
 from scheduler.placement.memory_need import await_peak
 from scheduler.settings.store import ClusterSettings
 from sim.replay.agents_queue import NO_JOBS, AgentsQueue
-from sim.replay.contention import Member, SharedNode, gpu_speed, overcommits_memory
+from sim.replay.contention import Member, SharedNode, gpu_speed, overcommits, overcommits_memory
 from sim.replay.job_resolver import Rules
 from sim.replay.job_shapes import MIB, Host, JobShapes
 from sim.replay.overcommit_rules import UsageGossip
@@ -93,6 +93,7 @@ class OvercommittedQueue(AgentsQueue):
             physical.append(host._replace(processors=size.cpu_milli // 1000, memory_mib=memory_mib))
         self.shapes = _PhysicalShapes(hosts, physical, self.policy.settings)
         self._has_memory = all(host.memory_mib for host in hosts) and overcommits_memory(self.config)
+        self._overcommits = overcommits(self.config)
         self._learns = self.config.learn_cpu or self.config.learn_memory
         self._gossip = UsageGossip(list(self._nodes.values()))
         self._progress: dict[int, _Progress] = {}
@@ -159,7 +160,8 @@ class OvercommittedQueue(AgentsQueue):
                 node.add(job, Member(request, demand_milli, peak_bytes, peak_bytes // 2, demand_milli))
             node.capacity.reserve(job, Claim(request, relatives=relatives), inf, evicted_bytes)
             node.capacity.load.on_started(now_s, job)
-            heappush(self._measurements, (now_s + (PEAK_SETTLE_S if evicted_bytes else SETTLE_S), name))
+            if self._overcommits:
+                heappush(self._measurements, (now_s + (PEAK_SETTLE_S if evicted_bytes else SETTLE_S), name))
         run_s = self._work.run_s[job]
         second_phase_s = run_s / 2 if self._has_memory else 0.0
         if self._is_pessimistic:
@@ -235,7 +237,7 @@ class OvercommittedQueue(AgentsQueue):
     def _update_nodes(self, now_s: float) -> bool:
         """Relieve and report the nodes whose load has changed. Return whether more jobs may fit now."""
         may_fit_more = self._learns and bool(self._changed)
-        while self._changed:
+        while self._changed and self._overcommits:  # Otherwise, requests alone decide, as in the plain queue.
             _, node = self._changed.popitem()
             while node.lacks_memory and self._relieve_memory(now_s, node):
                 may_fit_more = True

@@ -194,3 +194,11 @@ def test_smaller_requests_cover_the_usage_with_a_margin(nodes: int, usage: JobUs
     assert (future is past) == (expected == (8, 1000))
     assert (work.usage[0].cpu or 0) * work.needs[0] == pytest.approx((usage.cpu or 0) * 8)
     assert (work.usage[0].memory or 0) * work.details[0].memory_mib == pytest.approx((usage.memory or 0) * 1000)
+
+
+def test_part_is_sized_for_the_requested_model_by_its_largest_peak() -> None:
+    node = NodeType("g", 256, "1T", gpus=2, models={"t4": 1, "a100": 1})
+    peaks = ("t4", 16), ("a100", 80), ("t4", 4), ("a100", 4)
+    rows = [(0, 100, ANA._replace(gpu_model=model), JobUsage(gpu=0, gpu_memory_mib=gib * GIB)) for model, gib in peaks]
+    future = with_shared_gpus(scenario_of(rows, node))
+    assert [job.gpu_milli for job in future.source.workload.details] == [0, 0, 300, 100]
