@@ -96,7 +96,7 @@ class _Problem(NamedTuple):
 @click.option("--policy", metavar="NAME",
     help="Policy, as in `fofoca sim run`. For TRACE, only fofoca with --node-type counts memory and GPUs.  "
          "[default: fofoca if TRACE needs it, otherwise easy; best-fit for --pods]")  # fmt: skip
-@change_options(without=["add", "remove", "failures"])
+@change_options(without=["add", "remove", "failures", "share-gpus"])
 @period_options
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
 @mapping_option
