@@ -360,6 +360,9 @@ class FakeJobs:
     def has_task(self, job_id: int, index: int) -> bool:
         return any(task.index == index for task in self.job(job_id).tasks)
 
+    def gpu_usage(self, id_: AllocationId) -> None:
+        return None
+
     def latest_attempts(self, job_id: int) -> list[tuple[str, AllocationId]]:
         return [(task.node, AllocationId(job_id, task.index, task.attempt)) for task in self.tasks[job_id] if task.node]
 

@@ -5,7 +5,7 @@ import pytest
 
 from scheduler import Scheduler
 from scheduler.model.actions import Outcome
-from scheduler.model.condition import Condition, HealthState
+from scheduler.model.condition import Condition, GpuIdleness, HealthState
 from scheduler.model.events import CancelJob, Drain, HoldJob, SetSetting
 from scheduler.model.job import Constraint, JobKind, JobSpec, Operator
 from scheduler.model.notice import Notice
@@ -77,6 +77,16 @@ def test_restarted_home_does_not_repeat_notices_for_running_tasks(told: Recorded
     assert notice_kinds(job, told) == before
     cluster.report_condition(job, Condition(health=HealthState.UNHEALTHY, why="x"))
     assert notice_kinds(job, told)[len(before)] == "task.unhealthy"
+
+
+def test_home_that_missed_the_warning_about_an_idle_gpu_notifies_before_it_cancels(told: RecordedNotices) -> None:
+    cluster = HealthCheckCluster()
+    job = cluster.submit("n2", checked_spec(JobKind.BATCH))
+    cluster.run(1.0)
+    cluster.report_condition(job, Condition(idleness=GpuIdleness("idle", 1, 60.0, is_overdue=True)))
+    assert notice_kinds(job, told)[3:] == ["task.gpu-idle"]
+    cluster.run(30.0)
+    assert notice_kinds(job, told)[3:5] == ["task.gpu-idle", "job.cancelled"]
 
 
 def test_drain_emits_task_moved_and_node_failure_emits_task_lost(told: RecordedNotices) -> None:
