@@ -21,6 +21,7 @@ class Holding(TypedDict):
     cpu_milli: int
     memory_bytes: int
     gpus: int
+    gpu_parts: int
     until_unix_s: float | None
 
 
@@ -39,7 +40,7 @@ def _until(holding: Holding) -> str:
         PARTITION=lambda holding: holding["partition"],
         CPU=lambda holding: output.cores(holding["cpu_milli"]),
         MEMORY=lambda holding: output.size(holding["memory_bytes"]),
-        GPUS=lambda holding: holding["gpus"],
+        GPUS=lambda holding: f"{holding['gpu_parts']} shared" if holding["gpu_parts"] else holding["gpus"],
         UNTIL=_until,
     )
 )
@@ -76,6 +77,7 @@ def _holdings(job: JobSummaryDocument) -> Iterator[Holding]:
                 cpu_milli=share["cpu_milli"],
                 memory_bytes=share["memory_bytes"],
                 gpus=share.get("extra", {}).get("gpu", 0),
+                gpu_parts=int("gpu" in request and "gpu" not in share.get("extra", {})),
                 until_unix_s=limit_s and task["started_unix_s"] + task["frozen_s"] + limit_s,
             )
 
@@ -92,5 +94,6 @@ def _sum(first: Holding, second: Holding) -> Holding:
         "cpu_milli": first["cpu_milli"] + second["cpu_milli"],
         "memory_bytes": first["memory_bytes"] + second["memory_bytes"],
         "gpus": first["gpus"] + second["gpus"],
+        "gpu_parts": first["gpu_parts"] + second["gpu_parts"],
         "until_unix_s": None if None in ends else max(filter(None, ends)),
     }

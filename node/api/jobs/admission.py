@@ -19,7 +19,7 @@ from node.api.jobs.admission_context import Submitter, check_output_files, with_
 from node.api.jobs.admission_rule import with_submit_rule
 from node.api.jobs.partitions import admit_partitions
 from node.api.jobs.row_resources import with_row_sizes
-from node.api.jobs.shards import with_shards_as_part
+from node.api.jobs.shards import with_shard_size, with_shards_as_part
 from node.api.jobs.warnings import WARNINGS_MAX, dependency_warnings, ineffective_options, warnings_of
 from node.api.schema.job_schema import AUTO_NETWORK, body_field
 from node.api.storage.files import require_uploads
@@ -175,12 +175,12 @@ async def _admit_change(
     host_accounts.check_change(context.services.admission, context.principal, replace(change, new=spec))
     if spec.gang is not None and spec.gang.is_flexible:  # The checks below divide by its counts and iterate over them.
         check_gang(spec.gang, spec.request)
-    if change.source is not Source.STORED and not change.is_running_job:
-        spec = with_shards_as_part(request, spec)
+    spec = with_shards_as_part(request, replace(change, new=spec))
     if kind in (Work.JOB, Work.RERUN, Work.SCHEDULE):
         spec, rule_warnings = await with_submit_rule(request, replace(change, new=spec))
         warnings += rule_warnings
         change = replace(change, new=spec)
+    spec = with_shard_size(request, replace(change, new=spec))
     if change.affects(_PARTITION):
         queued = change.old if change.source is Source.EDIT else None
         spec, partition_warnings = await admit_partitions(request, spec, queued)

@@ -19,6 +19,7 @@ from tests.node.containers.runtime.fake_runtime import pid_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.commands.test_gpu_health import Gpus
+from tests.waiting import eventually
 
 GIB = 1 << 30
 
@@ -31,9 +32,9 @@ class SharedGpus(Gpus):
         self.used: dict[int, int | None] = {}
         self._shell: Shell | None = None
 
-    def start(self, shell: Shell) -> None:
+    def start(self, shell: Shell, nodes: int = 1) -> None:
         self._shell = shell
-        shell.start_cluster([self.host])
+        shell.start_cluster([self.host] * nodes)
 
     async def read(self) -> Reading:
         def processes(uuid: str) -> tuple[GpuProcess, ...]:
@@ -275,6 +276,8 @@ def test_partition_sets_the_size_of_a_shard(shell: Shell, gpus: SharedGpus) -> N
     user.output(f"scontrol release {job},{whole}")
     shell.advance(10)
     assert [variables(shell, one)[0].get("FOFOCA_GPU_MEMORY_BYTES") for one in (job, whole)] == [str(7 * GIB), None]
+    shell.output("fofoca settings set partition/all shards_per_gpu=10")
+    user.output(f"scontrol update job={job} comment=still-a-twentieth")
 
 
 @with_shell
@@ -301,3 +304,26 @@ def test_job_gets_linked_gpus(shell: Shell, gpus: SharedGpus, tmp_path: Path) ->
         )
     gpus.start(shell)
     assert [variables(shell, start(shell, f"--gpus {count}"))[0]["FOFOCA_GPU"] for count in (1, 2)] == ["1", "0,2"]
+
+
+@with_shell
+def test_shards_are_per_node_however_many_tasks_run(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell, nodes=2)
+    user = shell.login("ana")
+    for options, nodes in (("-N2", 2), ("-n2", 1)):
+        job = sbatch(user, f"{options} --gres=shard:4")
+        assert [own["FOFOCA_GPU_MEMORY_BYTES"] for own in variables(shell, job)] == [str(70 * GIB)] * nodes
+        assert f"gres/shard={4 * nodes}," in user.output(f"sacct -nXPj {job} -o alloctres")
+        assert shell.output("fofoca node who").count("1 shared") == nodes
+        shell.finish(job)
+        shell.advance(40)
+    assert "Request shards for each node" in user.run("sbatch -n2 --tres-per-task=gres/shard:1 --wrap serve").err
+
+
+@with_shell
+def test_step_of_a_workflow_gets_a_part(shell: Shell, gpus: SharedGpus, tmp_path: Path) -> None:
+    gpus.start(shell)
+    (tmp_path / "flow.toml").write_text('[jobs.a]\nimage = "busybox"\ncommand = ["serve"]\ngpu-memory = "4G"\n')
+    shell.output(f"fofoca submit --file {tmp_path}/flow.toml")
+    (run,) = eventually("the step runs", shell.cluster.runs)
+    assert variables(shell, run.job)[0]["FOFOCA_GPU_MEMORY_BYTES"] == str(4 * GIB)

@@ -204,3 +204,15 @@ def test_unknown_partition_is_the_fault_of_the_rule(shell: Shell, rules) -> None
     assert "Ask an operator to fix the rule" in shell("submit", *SLEEP).err
     shell.advance(2)
     assert "rule.failed" in shell.ok("events", "--json").out
+
+
+@with_shell
+def test_shards_count_as_a_gpu_and_are_sized_by_the_partition_that_the_rule_chooses(shell: Shell, rules) -> None:
+    def rule(job):
+        job.partition = "short" if job.gpus else "batch"
+
+    rules.append(rule)
+    start(shell)
+    shell.ok("settings", "set", "partition/short", "shards_per_gpu=100")
+    job = shell.submit("--extra", "shard:25", *SLEEP)
+    assert shell.job(job)["asked"]["gpu"] == {"milli": 250, "shards": 25}
