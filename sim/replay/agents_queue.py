@@ -104,7 +104,7 @@ class AgentsQueue(JobResolver):
             plan: BackfillPlan = PoolPlan(self._view, releases, is_conservative=is_conservative)
             self._orders: InstantOrders = orders
         else:
-            self._orders = InstantOrders(shared)
+            self._orders = self._create_orders(shared)
             for host in self._hosts:
                 if host.devices:
                     self._orders.gpu_tables.setdefault(host.name, GpuTable()).set_gpus(host.devices)
@@ -131,6 +131,10 @@ class AgentsQueue(JobResolver):
             rooms=rooms,
             send_status=lambda _fx, _entry: None,
         )
+
+    def _create_orders(self, shared: Shared) -> InstantOrders:
+        """Return the placement orders. The forecast of start times overrides this method."""
+        return InstantOrders(shared)
 
     @property
     def name(self) -> str:
