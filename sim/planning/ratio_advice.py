@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
 from statistics import fmean
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from sim.planning.compare import ClusterComparison, Replay
 from sim.planning.loads import CPU, MEMORY, independent_groups
@@ -49,10 +49,10 @@ class _PoolComparison(ClusterComparison):
 
 def _restricted(whole: ClusterComparison, jobs: set[int]) -> ClusterComparison:
     def part(run: Replay) -> Replay:
-        columns = "waits_s", "finishes_s", "not_run", "lost", "evicted"
-        own = run._replace(
-            **{name: {job: value for job, value in getattr(run, name).items() if job in jobs} for name in columns}
-        )
+        columns: dict[str, Any] = {}
+        for name in "waits_s", "finishes_s", "not_run", "lost", "evicted":
+            columns[name] = {job: value for job, value in getattr(run, name).items() if job in jobs}
+        own = run._replace(**columns)
         # A replay has only the sum of the evicted work.
         lost_core_s = run.costs.lost_core_s * work_share(whole.workload, own.evicted, run.evicted)
         return own._replace(costs=run.costs._replace(evictions=sum(own.evicted.values()), lost_core_s=lost_core_s))

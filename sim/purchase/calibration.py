@@ -177,7 +177,7 @@ def recorded_delays(scenario: Scenario) -> list[float]:
             if wait_s is not None:
                 starts[job] = work.submit_s[job] + wait_s
         free_since = {job: work.submit_s[job] for job in starts}
-        resources = [(work.needs, sum(host.processors for host in hosts))]
+        resources: list[tuple[Sequence[float], int]] = [(work.needs, sum(host.processors for host in hosts))]
         if work.details:
             resources.append(([details.memory_mib for details in work.details], sum(host.memory_mib for host in hosts)))
             resources.append(([details.gpu_amount for details in work.details], sum(host.gpus for host in hosts)))
@@ -191,10 +191,10 @@ def recorded_delays(scenario: Scenario) -> list[float]:
 
 
 def _last_shortages(
-    work: Workload, starts: Mapping[int, float], amounts: Sequence[int], capacity: int
+    work: Workload, starts: Mapping[int, float], amounts: Sequence[float], capacity: int
 ) -> Iterable[tuple[int, float]]:
     """Yield each job with the last time, up to its start, at which too little of a resource was idle."""
-    changes: dict[float, int] = {}
+    changes: dict[float, float] = {}
     starting: dict[float, list[int]] = {}
     for job, start_s in starts.items():
         if amounts[job]:
@@ -203,9 +203,9 @@ def _last_shortages(
             changes[end_s] = changes.get(end_s, 0) - amounts[job]
             starting.setdefault(start_s, []).append(job)
     # A stack of idle amounts in ascending order, each with the time at which it last applied.
-    idles: list[int] = []
+    idles: list[float] = []
     until_s: list[float] = []
-    idle = capacity
+    idle: float = capacity
     for time_s in sorted(changes):
         while idles and idles[-1] >= idle:
             del idles[-1], until_s[-1]

@@ -178,9 +178,9 @@ def accuracy_doubts(
 ) -> list[Doubt]:
     """Return a doubt if a group's mean wait fails the validation, and is long enough to matter for its target."""
     groups = [
-        (metric.group, Validation(1, *means_s, 0.0, 0.0))
-        for metric, *means_s in zip(metrics, recorded_s, replayed_s, strict=True)
-        if max(means_s) > RELEVANT_SHARE * metric.target.bound
+        (metric.group, Validation(1, old_s, new_s, 0.0, 0.0))
+        for metric, old_s, new_s in zip(metrics, recorded_s, replayed_s, strict=True)
+        if max(old_s, new_s) > RELEVANT_SHARE * metric.target.bound
     ]
     return validation_doubts(NOT_VALIDATED._replace(groups=tuple(reversed(groups))))
 

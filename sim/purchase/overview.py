@@ -6,13 +6,14 @@ from statistics import fmean
 from typing import NamedTuple
 
 from sim.planning.loads import RESOURCE_LABELS, Load
+from sim.planning.verdict import CANNOT_TELL
 from sim.purchase.demand import SERVICES
 from sim.purchase.history import WeeklyDemand
 from sim.purchase.options import RECOMMENDED, SPREADSHEET
 from sim.purchase.outlook import Forecast
 from sim.purchase.periods import ROUNDING
 from sim.purchase.request import worst_waits
-from sim.purchase.result import CANNOT_TELL, Option, PurchasePlan
+from sim.purchase.result import Option, PurchasePlan
 from sim.purchase.wording import RESOURCE_UNITS, describe_chance, describe_nodes, money, plural
 from sim.replay.workload import DAY_S
 from sim.results.measures import format_wait

@@ -137,7 +137,7 @@ class _Planner(Study):
         causes = self._causes(history)
         alternatives = []
         if not decision.is_blocked and (choice.needed or choice.fleet != self.nothing):
-            margin = self._estimate and required_margin(self._estimate, self._table)
+            margin = None if self._estimate is None else required_margin(self._estimate, self._table)
             alternatives = find_alternatives(self, choice.needed or chosen, margin)
         plan = PurchasePlan(
             request=self.request,

@@ -4,9 +4,10 @@ from collections.abc import Sequence
 from typing import Any
 
 from sim.planning.loads import RESOURCE_LABELS
+from sim.planning.verdict import CANNOT_TELL
 from sim.purchase.history import WeeklyDemand
 from sim.purchase.overview import describe_demand, overview
-from sim.purchase.result import CANNOT_TELL, PurchasePlan
+from sim.purchase.result import PurchasePlan
 from sim.purchase.summary import describe_load, summary
 from sim.purchase.wording import RESOURCE_UNITS, describe_chance, money
 from sim.results.report import Part, page, text_table

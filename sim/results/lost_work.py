@@ -79,7 +79,7 @@ def lost_work(work: Workload, jobs: Sequence[int], before: Container[int], after
     rescued = {job for job in jobs if job in before and job not in after}
     replayed = set(jobs)
     shares = {}
-    net_shares = []
+    net_shares: list[float] = []
     for group, members in {ALL_JOBS: jobs, **groups_of(work)}.items():
         whole = replayed.intersection(members)
         lost_shares = _shares(work, whole & lost.keys(), whole)

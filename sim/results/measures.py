@@ -1,4 +1,4 @@
-"""Compute waiting time, utilisation and fairness metrics for a batch replay.
+"""Compute waiting time, allocation and fairness metrics for a batch replay.
 
 Only finished jobs are measured. In an interrupted replay, the other jobs are counted as `jobs_unfinished`.
 
@@ -6,7 +6,7 @@ Only finished jobs are measured. In an interrupted replay, the other jobs are co
 - Turnaround is end - submission.
 - Bounded slowdown is max(1, turnaround / max(run time, 10 s)). The 10 s bound prevents short jobs from dominating the
   mean (Feitelson et al., JSSPP 1997).
-- Utilisation is used processor-seconds / (processors x makespan).
+- The allocated share, `utilisation`, is requested processor-seconds / (processors x makespan).
 - Makespan is last end - first submission.
 - Percentile p is the smallest value that at least p percent of the jobs do not exceed.
 - Fairness is Jain's index over the users' mean bounded slowdowns. It is 1 if all users are treated equally, and 1/users

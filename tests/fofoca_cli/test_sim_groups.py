@@ -183,6 +183,20 @@ def test_ratio_is_advised_for_each_partition(fofoca: Fofoca) -> None:
     assert "Partition gpu should not overcommit" in result["answer"]
 
 
+def test_ratio_that_delays_one_group_is_not_advised(fofoca: Fofoca) -> None:
+    Path("slurm.conf").write_text("NodeName=g1 CPUs=32 RealMemory=256000 Gres=gpu:4\nPartitionName=cpu Nodes=g1")
+    busy = [
+        job("cpu", hour * HOUR_S, None, HOUR_S, "cpu=16,gres/gpu=4", core_s=16 * HOUR_S, limit=9)
+        for hour in range(0, 120, 6)
+    ]
+    queued = [
+        job("cpu", hour * HOUR_S + 1, None, HOUR_S, "cpu=16", core_s=10 * HOUR_S, limit=9) for hour in range(0, 120, 6)
+    ]
+    write(busy, queued * 3)
+    _, result = run(fofoca, "overcommit dump slurm.conf --overcommit 2:1")
+    assert result["ratios"][1]["remark"] == "jobs finish later for GPU jobs in partition cpu"
+
+
 def test_partition_without_usage_fails_the_advice_but_leaves_that_of_others(fofoca: Fofoca) -> None:
     write(idle_cpu_jobs(), gpu_queue())
     code, result = run(fofoca, "overcommit dump slurm.conf --overcommit 4:1")
@@ -221,6 +235,17 @@ def test_plan_shows_that_sharing_needs_fewer_nodes(fofoca: Fofoca) -> None:
         "With fewer nodes: Share GPUs between users, and buy 2 gpu nodes for 120."
     )
     assert "In a pessimistic replay, the longest wait is" in text
+    _, shared = run(fofoca, f"{command} --share-gpus all")
+    assert shared["recommendation"]["add"] == {"gpu": 2}
+    assert "In a pessimistic replay, where jobs on one GPU" in shared["headline"]
+
+
+def test_queue_of_another_partition_hides_no_saving(fofoca: Fofoca) -> None:
+    write(idle_cpu_jobs(), gpu_queue())
+    _, plan = run(fofoca, f"{PLAN} --target max_wait<1m")
+    smaller = next(other for other in plan["alternatives"] if other["change"].startswith("Have users request what"))
+    assert (plan["recommendation"]["add"], smaller["purchase"]["add"]) == ({"cpu": 3, "gpu": 3}, {"gpu": 3})
+    assert "bursts" in smaller["assumed"][0]
 
 
 def test_plan_lists_overcommit_and_smaller_requests(fofoca: Fofoca) -> None:

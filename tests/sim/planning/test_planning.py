@@ -80,6 +80,7 @@ def test_targets_parse_figures_units_and_relations() -> None:
     assert target.met({"p95_wait_s": 599.9})
     assert not target.met({"p95_wait_s": 600})
     assert parse_target("utilisation>=60%", BATCH_FIGURES).bound == 0.6
+    assert parse_target("allocated>=60%", BATCH_FIGURES).figure == "utilisation"
     for text in ("p95_wait", "speed<3", "utilisation<10m", "p95_wait<ten"):
         with pytest.raises(BadValue, match="target"):
             parse_target(text, BATCH_FIGURES)
