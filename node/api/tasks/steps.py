@@ -111,4 +111,4 @@ async def send_steps(services: Services, ids: tuple[AllocationId, ...], *, reade
     """Return the steps of the requested containers on this node."""
     reports = await trio.to_thread.run_sync(reader.steps, ids)
     usage_of = services.jobs.machine.gpu_usage
-    return [replace(report, gpu=usage_of(id_)) for id_, report in zip(ids, reports, strict=True)]
+    return [replace(report, gpu=usage_of(id_)) for id_, report in zip(ids, reports, strict=False)]

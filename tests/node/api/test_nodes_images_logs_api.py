@@ -48,6 +48,7 @@ async def test_node_list_has_all_fields(cluster):
         "trouble": "",
         "withdrawn": {},
         "withdrawals": [],
+        "gpu_load": None,
         "orphans": {},
         "headroom": {"cpu_milli": 1500, "memory_bytes": 1 << 30},
         "peak": None,
