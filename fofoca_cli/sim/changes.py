@@ -251,8 +251,8 @@ KINDS = {
         multiple=True,
     ),
     "share-gpus": Kind(
-        "own|all[,KEY=VALUE...]",
-        "Give measured jobs parts of GPUs, shared with their user's jobs or with all. Keys: margin, load, memory.",
+        "RULES",
+        "Let measured jobs share GPUs with their user's jobs (own) or with any (all), as in own,memory=80G.",
         "shared GPUs ({})",
         on_scenario=_share_gpus,
     ),
