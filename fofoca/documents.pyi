@@ -257,6 +257,12 @@ class CertificateBody(TypedDict):
     chain: str
     key: str
 
+class ClusterCapacityDocument(TypedDict):
+    total: NodesBalanceDocument
+    partitions: list[NodesBalanceDocument]
+    waiting: list[WaitReasonDocument]
+    underusing: list[UserUseDocument]
+
 class ClusterDocument(TypedDict):
     name: str
     protected: bool
@@ -458,6 +464,20 @@ class ForecastDocument(TypedDict):
     ahead: int | None
     cpu_milli: int
 
+class ForecastJobDocument(TypedDict):
+    job: int
+    name: str
+    owner: str
+    tasks: int
+    now: str
+    then: str
+
+class ForecastWaitsDocument(TypedDict):
+    started_jobs: int
+    unstarted_jobs: int
+    mean_wait_s: float | None
+    longest_wait_s: float | None
+
 class FoundJobDocument(TypedDict):
     id: int
     name: str
@@ -628,6 +648,7 @@ class HeldTaskDocument(TypedDict):
     used_cpu_milli: int | None
     used_memory_bytes: int | None
     gpu: GpuUsageDocument | None
+    gpu_part_bytes: int
 
 class HostDocument(TypedDict):
     host: str
@@ -997,6 +1018,7 @@ class NodeDocument(TypedDict):
     sure: float
     learns: list[str]
     pressure: dict[str, float]
+    committed_gpus: float
     gpu_load: GpuLoadDocument | None
     reservations: list[NodeReservationDocument]
     stand_in: str
@@ -1034,6 +1056,14 @@ class NodeShareDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
     extra: dict[str, int]
+
+class NodesBalanceDocument(TypedDict):
+    name: str
+    nodes: dict[str, int]
+    waiting_jobs: int
+    cpu: ResourceBalanceDocument
+    memory: ResourceBalanceDocument
+    gpus: ResourceBalanceDocument
 
 class OperationDocument(TypedDict):
     id: str
@@ -1086,6 +1116,7 @@ class PartialNodeDocument(TypedDict, total=False):
     sure: ReadOnly[float]
     learns: ReadOnly[list[str]]
     pressure: ReadOnly[dict[str, float]]
+    committed_gpus: ReadOnly[float]
     gpu_load: ReadOnly[GpuLoadDocument | None]
     reservations: ReadOnly[list[NodeReservationDocument]]
     stand_in: ReadOnly[str]
@@ -1452,6 +1483,10 @@ class RemovedDocument(TypedDict):
     host_id: str
     has_work: bool
 
+class RequestUseDocument(TypedDict):
+    requested: float
+    used: float
+
 class RerunBody(TypedDict):
     failed: NotRequired[bool]
     key: NotRequired[str]
@@ -1483,6 +1518,15 @@ class ResizeDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
     offset_core_s: float
+
+class ResourceBalanceDocument(TypedDict):
+    physical: float
+    asleep: float
+    unreachable: float
+    permitted: float
+    requested: float
+    used: float | None
+    ratio: float | None
 
 class RestoreBody(TypedDict):
     snapshot: str
@@ -1990,6 +2034,13 @@ class UserStatusDocument(TypedDict):
     suspended_unix_s: float
     workloads: NotRequired[WorkloadsDocument]
 
+class UserUseDocument(TypedDict):
+    name: str
+    tasks: int
+    cpu: RequestUseDocument
+    memory: RequestUseDocument
+    gpus: RequestUseDocument
+
 class VersionBody(TypedDict):
     depends_on: NotRequired[Mapping[str, Sequence[str]]]
     failed: NotRequired[bool]
@@ -2052,6 +2103,12 @@ class VolumeRestoreBody(TypedDict):
     to: NotRequired[str]
     partial: NotRequired[bool]
 
+class WaitReasonDocument(TypedDict):
+    reason: str
+    jobs: int
+    tasks: int
+    unschedulable: int
+
 class WaitingDocument(TypedDict):
     job: int
     home: str
@@ -2073,6 +2130,24 @@ class WaitingDocument(TypedDict):
     name: NotRequired[str]
     waits_for: NotRequired[str]
     unschedulable: NotRequired[str]
+
+class WhatIfBody(TypedDict):
+    add: NotRequired[Mapping[str, int]]
+    remove: NotRequired[Sequence[str]]
+    cpu_ratio: NotRequired[float | None]
+    memory_ratio: NotRequired[float | None]
+
+class WhatIfDocument(TypedDict):
+    headline: str
+    complete: bool
+    until_s: float
+    now: ForecastWaitsDocument
+    then: ForecastWaitsDocument
+    jobs: list[ForecastJobDocument]
+    displaced: int
+    stranded: int
+    assumed: list[str]
+    missing: list[str]
 
 class WithdrawalDocument(TypedDict):
     resource: str

@@ -20,6 +20,9 @@ class _Routes(BaseApi):
     def put_backup_storage(self, body, /, **query):
         return self.put("/v1/backup-storage", body, **query)
 
+    def get_capacity(self, /, **query):
+        return self.get("/v1/capacity", **query)
+
     def get_cluster(self, /, **query):
         return self.get("/v1/cluster", **query)
 
@@ -571,6 +574,9 @@ class _Routes(BaseApi):
 
     def transfer_volume(self, name, body, /, **query):
         return self.post(f"/v1/volumes/{segment(name)}/transfers", body, **query)
+
+    def post_what_if(self, body, /, **query):
+        return self.post("/v1/what-if", body, **query)
 
     def list_workflows(self, /, **query):
         return self.get("/v1/workflows", **query)

@@ -2,6 +2,8 @@
 
 import sys
 import time
+from collections.abc import Callable, Mapping, Sequence
+from typing import Any
 
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
@@ -18,7 +20,19 @@ def fetch_snapshot() -> Live:
     Raises CommandError if the caller is not an operator.
     """
     agents = connect.agents()
-    nodes = agents.list_nodes().json()
+
+    def fetch_page(name: str, after: int) -> bytes | None:
+        try:
+            return agents.get_node_snapshot(name, after=after, all_fields=1).body  # Release 0.10 needs it.
+        except ClientError as error:
+            if isinstance(error, ApiProblem) and error.status == 403:
+                raise CommandError(f"Only operators can take a snapshot of the cluster: {error}") from None
+            return None
+
+    return assemble_snapshot(agents.list_nodes().json(), fetch_page)
+
+
+def assemble_snapshot(nodes: Sequence[Mapping[str, Any]], fetch_page: Callable[[str, int], bytes | None]) -> Live:
     states = {str(node["name"]): str(node["state"]) for node in nodes}
     taken_unix_s = time.time()
     snapshots = []
@@ -27,19 +41,13 @@ def fetch_snapshot() -> Live:
     for name in sorted(states):
         pages: list[NodeSnapshot] = []
         after: int | None = 0
-        try:
-            while after is not None and len(pages) < PAGES_MAX:
-                response = agents.get_node_snapshot(name, after=after, all_fields=1)  # Release 0.10 needs it.
-                pages.append(decode_page(response.body, ignored))
-                after = pages[-1].next
-        except ApiProblem as error:
-            if error.status == 403:
-                raise CommandError(f"Only operators can take a snapshot of the cluster: {error}") from None
-            missing.append(name)
-        except ClientError:
-            missing.append(name)
+        while after is not None and len(pages) < PAGES_MAX and (body := fetch_page(name, after)):
+            pages.append(decode_page(body, ignored))
+            after = pages[-1].next
         if after is None:
             snapshots.append(merge_pages(pages))
+        else:
+            missing.append(name)
     asleep = {report.node: (report, leader) for leader in snapshots for report in leader.asleep}
     for name in sorted(asleep.keys() & missing):  # Planners must count these hosts, because work would wake them.
         report, leader = asleep[name]

@@ -120,7 +120,7 @@ def what_if(
         output.print_json({**document(snapshot, comparison), **metadata})
     else:
         phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *job_files]
-        print(_headline(phrases, comparison.then, horizon_s, past))
+        print(headline(phrases, comparison.then, horizon_s, past))
         _print(snapshot, comparison, horizon_s)
         if past is not None:
             print_history(past)
@@ -162,7 +162,7 @@ def _forecast_changes(study: Study, drains: Sequence[str]) -> ForecastChanges:
 
 
 def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, NodeType]) -> Addition:
-    node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(_type_of_node, snapshot.nodes)}
+    node_types: dict[str, NodeType] = {node_type.name: node_type for node_type in map(type_of_node, snapshot.nodes)}
     if cluster:
         described, _ = load_nodes(parse_files(cluster))
         node_types |= {node_type.name: node_type for node_type in described.types}
@@ -171,7 +171,7 @@ def _addition(text: str, snapshot: Live, cluster: str | None, named: dict[str, N
     return Addition(count, node_types[type_name])
 
 
-def _type_of_node(node: Any) -> NodeType:
+def type_of_node(node: Any) -> NodeType:
     allocatable = node.report.allocatable
     labels = dict(node.report.labels)
     return NodeType(node.node, f"{allocatable.cpu_milli}m", allocatable.memory_bytes, labels=labels)
@@ -215,7 +215,7 @@ def _future(future: Future) -> dict[str, Any]:
     }
 
 
-def _headline(phrases: Sequence[str], future: Future, horizon_s: float, past: PastJobs | None) -> str:
+def headline(phrases: Sequence[str], future: Future, horizon_s: float, past: PastJobs | None) -> str:
     waits = [*future.waits, *future.new_jobs]
     counts = {
         "running tasks that are not rescheduled": sum(not move.now for move in future.moved),
@@ -267,8 +267,8 @@ def _print_waits(comparison: Comparison, horizon_s: float) -> None:
                 wait.name,
                 wait.owner,
                 wait.waiting,
-                _format_start_range(before[wait.job], comparison.now, horizon_s),
-                _format_start_range(wait, comparison.then, horizon_s),
+                format_start_range(before[wait.job], comparison.now, horizon_s),
+                format_start_range(wait, comparison.then, horizon_s),
                 ",".join(wait.nodes[:4]),
             ]
             for wait in comparison.then.waits
@@ -280,7 +280,7 @@ def _print_new(forecast: Future, horizon_s: float) -> None:
     if forecast.new_jobs:
         print("\nThe new jobs would start:")
         rows = [
-            [wait.name, wait.waiting, wait.started, _format_start_range(wait, forecast, horizon_s), _format_nodes(wait)]
+            [wait.name, wait.waiting, wait.started, format_start_range(wait, forecast, horizon_s), _format_nodes(wait)]
             for wait in forecast.new_jobs
         ]
         _table(["NAME", "TASKS", "PLACED", "START", "ON"], rows)
@@ -327,7 +327,7 @@ def _not_started(future: Future, horizon_s: float) -> str:
     return "never"
 
 
-def _format_start_range(wait: Wait, future: Future, horizon_s: float) -> str:
+def format_start_range(wait: Wait, future: Future, horizon_s: float) -> str:
     if wait.first_s is None:
         return _not_started(future, horizon_s)
     first = _format_delay(wait.first_s)

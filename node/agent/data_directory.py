@@ -76,6 +76,11 @@ class DataDirectory:
         return self.root / "host_volumes.json"
 
     @property
+    def task_usage(self) -> Path:
+        """The CPU and memory use of recent tasks over time (node.driver.task_history)."""
+        return self.root / "task-usage"
+
+    @property
     def strictness(self) -> Path:
         """Whether this host had lenient defaults before its upgrade (node.agent.strictness)."""
         return self.root / "strictness"

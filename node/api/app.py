@@ -10,6 +10,7 @@ from starlette.types import ASGIApp, Receive, Scope, Send
 from node import features
 from node.api import openapi
 from node.api.cluster import (
+    capacity,
     events,
     gpus,
     high_availability,

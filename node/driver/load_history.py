@@ -121,7 +121,7 @@ class LoadHistory:
         counts = self._machine.counts
         queue = self._machine.queue_length(trio.current_time())
         return LoadCounters(
-            counts[Count.ATTEMPT_ENDED], counts[Count.ATTEMPT_FAILED], queue.waiting, int(queue.oldest_wait_s)
+            counts[Count.ATTEMPT_ENDED], counts[Count.ATTEMPT_FAILED], queue.known, int(queue.oldest_wait_s)
         )
 
     def _counters_of(self, node: str) -> LoadCounters:

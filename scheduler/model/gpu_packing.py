@@ -271,6 +271,12 @@ def as_whole_gpus(committed: Resources) -> Resources:
     return Resources(committed.cpu_milli, committed.memory_bytes, tuple(sorted(extra.items())))
 
 
+def shared_gpus(committed: Resources) -> float:
+    """Return the sum of the parts in a node's committed amount, each as a fraction of its GPU."""
+    dimensions = ((parse_dimension(name), mib) for name, mib in committed.extra)
+    return sum(mib / shared.size for shared, mib in dimensions if shared is not None and shared.role is Role.SHARED)
+
+
 def whole_names(kind: Dimension) -> tuple[str, ...]:
     """Return the dimensions in which one whole GPU counts."""
     return (GPU, kind.name, f"{GPU}/{kind.type}") if kind.type else (GPU, kind.name)

@@ -172,6 +172,8 @@ class HeldTask(msgspec.Struct, frozen=True):
     used_memory_bytes: int | None = None
     gpu: GpuUsage | None = None
     """The usage of its GPUs since its start, or None if it has none."""
+    gpu_part_bytes: int = 0
+    """The memory that it may use on a shared GPU, or 0 if it has no part of one."""
 
 
 class QueueLength(NamedTuple):
@@ -235,6 +237,7 @@ def held_task(held: Occupant, home_status: str) -> HeldTask:
         ended=result.describe() if result is not None else "",
         home_away=home_status,
         gpu=held.gpu,
+        gpu_part_bytes=allocation.gpu_part_bytes,
     )
 
 

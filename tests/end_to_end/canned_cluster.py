@@ -19,7 +19,7 @@ from cluster.problems.facts import Facts, HostFacts, Workload
 from cluster.problems.rules import find_problems
 from node.driver.trends import SPANS
 from node.features.console.serving import HEADERS, INDEX, PAGE, PREFIX, TYPES
-from tests.end_to_end.canned_overviews import STEPS, WORKFLOW, overview, search, timeline, workflow
+from tests.end_to_end.canned_overviews import STEPS, WORKFLOW, capacity, overview, search, timeline, workflow
 from tests.end_to_end.canned_workloads import workloads
 
 GIB = 1 << 30
@@ -163,6 +163,7 @@ class _CannedResponses:
             "jobs": self._filter_jobs(query),
             "queue": {"jobs": [{"job": 14001, "start_in_s": 5400, "earliest_in_s": 1800, "latest_in_s": 9000}]},
             "overview": overview(self.jobs, self.nodes),
+            "capacity": capacity(self.nodes),
             "settings": [{"kind": "partition", "name": name} for name in ("batch", "long")],
             **self.workloads,
             **self._applications(),

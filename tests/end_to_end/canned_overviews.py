@@ -54,6 +54,20 @@ def search(jobs: list[Document], query: dict[str, str]) -> Document:
     return {"total": _counts(selected), "jobs": selected[: int(query["count"])], "leader": "n1", "complete": True}
 
 
+def capacity(nodes: list[Document]) -> Document:
+    def balance(field: str) -> Document:
+        size, requested, used = (
+            sum(node[part].get(field, 0) for node in nodes) for part in ("allocatable", "committed", "used")
+        )
+        amounts = {"physical": size, "permitted": size, "asleep": 0, "unreachable": 0, "requested": requested}
+        return amounts | {"used": used, "ratio": requested / size if size else None}
+
+    total = {"name": "batch", "nodes": {"running": len(nodes), "asleep": 0, "unreachable": 0}, "waiting_jobs": 5}
+    total |= {"cpu": balance("cpu_milli"), "memory": balance("memory_bytes"), "gpus": balance("gpus")}
+    waiting = [{"reason": "resources", "jobs": 5, "tasks": 8, "unschedulable": 1}]
+    return {"total": total, "partitions": [total], "waiting": waiting, "underusing": []}
+
+
 def overview(jobs: list[Document], nodes: list[Document]) -> Document:
     partitions = []
     split = len(nodes) * 4 // 5

@@ -19,8 +19,8 @@ exec "$@"
 
 
 @contextmanager
-def stub_lab(fofoca: CommandLine, directory: Path, count: int, **values: int) -> Iterator[StubDriver]:
-    """Run a lab with up to eight GPUs that have these values. `directory` must be empty.
+def stub_lab(fofoca: CommandLine, directory: Path, count: int, *options: str, **values: int) -> Iterator[StubDriver]:
+    """Run a lab with up to eight GPUs that have these values. `directory` must be empty. `lab up` gets the `options`.
 
     The node has no CDI spec, so `fofoca` needs `DEFAULT_LAB`, whose jobs use the host's software.
     """
@@ -31,7 +31,9 @@ def stub_lab(fofoca: CommandLine, directory: Path, count: int, **values: int) ->
     shell = ["unshare", "--mount", "--propagation=slave", "sh", "-ec", WITH_GPU_FILES, "sh", str(directory / "dev")]
     environment = fofoca.full_environment() | stub.environment
     try:
-        subprocess.run([*shell, FOFOCA, "lab", "up", "--nodes=1"], env=environment, check=True, capture_output=True)
+        subprocess.run(
+            [*shell, FOFOCA, "lab", "up", "--nodes=1", *options], env=environment, check=True, capture_output=True
+        )
         yield stub
     finally:
         fofoca("lab", "down")

@@ -25,6 +25,7 @@ VARIANTS = {
 VOLATILE_FIELDS = {"now_unix_s", "unix_s", "idle_for_s", "sequence", "keeper", "revision", "leader"}
 """Fields that change with time, or name the node that currently has a role."""
 HOST_STATUS_PATHS = (
+    "/v1/capacity",
     "/v1/cluster/problems",
     "/v1/cluster",
     "/v1/keys",

@@ -51,6 +51,7 @@ NOT_USED = {
     ("node/host/public_programs.py", "fofoca_cli"),
     ("fofoca_cli/lab/configuration.py", "fofoca_cli"),
     ("fofoca_cli/lab/demo.py", "fofoca_cli"),
+    ("node/features/console/what_if_runs.py", "fofoca_cli.what_if_child"),
 }
 PRIVATE_STATE = {"_parts", "_home", "_stored_usage", "_events", "_messages", "_seed"}
 PURE = ("scheduler", "cluster")

@@ -2,6 +2,7 @@
 
 from functools import partial
 
+from node.agent.data_directory import DataDirectory
 from node.agent.parts import BaseParts, SchedulerParts
 from node.agent.subsystems.wiring import Wiring
 from node.base.supervision import start_supervised
@@ -20,6 +21,9 @@ def start(wiring: Wiring, base: BaseParts, parts: SchedulerParts) -> None:
     start_supervised(wiring.nursery, parts.hourly_usage.run)
     parts.sites.metrics.on_site_request = parts.hourly_usage.on_request
     wiring.api.add(HourlyUsage, parts.hourly_usage)
+    task_usage = DataDirectory(wiring.config.data_dir).task_usage
+    parts.meter.history.restore(task_usage)
+    start_supervised(wiring.nursery, parts.meter.history.keep_saved, task_usage)
     wiring.api.add(TaskHistory, parts.meter.history)
     wiring.api.add(DeviceWatch, base.devices)
     wiring.api.add(DeviceGrants, parts.runner.devices)

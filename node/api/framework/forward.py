@@ -235,9 +235,9 @@ async def job_may_exist(context: RequestContext, home: str, requested_id: int) -
     return response is None or response.status != 404
 
 
-async def get_from(context: RequestContext, node: str, path: str) -> bytes | None:
+async def get_from(context: RequestContext, node: str, path: str, timeout_s: float = FAN_OUT_TIMEOUT_S) -> bytes | None:
     """Send a GET request to one node. Return the body, or None on an error or timeout."""
-    response = await _try_forward(context, node, FAN_OUT_TIMEOUT_S, path)
+    response = await _try_forward(context, node, timeout_s, path)
     if response is not None and response.status == 200:
         return response.body
     return None

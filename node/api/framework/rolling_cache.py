@@ -37,10 +37,11 @@ class RollingCalls[T]:
     """A replacement for `call_all` that follows the request's `cache` parameter.
 
     `kind` is the type of a node's response, and `has_items` returns whether a response is not an empty list. A node
-    that does not respond has the result None.
+    that does not respond has the result None. A route that makes several kinds of call names each with `part`.
     """
 
-    def __init__(self, context: RequestContext, kind: type[T], has_items: Callable[[T], bool]) -> None:
+    def __init__(self, context: RequestContext, kind: type[T], has_items: Callable[[T], bool], part: str = "") -> None:
+        self._part = part
         self._context = context
         self._kind: Any = kind
         self._has_items = has_items
@@ -52,7 +53,7 @@ class RollingCalls[T]:
         if mode == "off" or len(nodes) <= CALLS_MAX:
             return await call_all(nodes, call)
         cache = context.services.rolling_responses
-        key = _query_key(context)
+        key = self._part, _query_key(context)
         user = context.principal.name
         stored = {node: cache.lookup(node, key, user) for node in nodes if node != context.services.node}
         entries = {node: _decode_entry(entry) for node, entry in stored.items() if entry and mode == "use"}
@@ -70,7 +71,7 @@ class RollingCalls[T]:
             if entry.active:
                 await trio.lowlevel.checkpoint()
         oldest_s = min((entry.called_s for entry in entries.values()), default=now_s)
-        context.headers[AGE_HEADER] = str(max(0, round(now_s - oldest_s)))
+        context.headers[AGE_HEADER] = str(max(int(context.headers.get(AGE_HEADER, 0)), round(now_s - oldest_s)))
         return results
 
 

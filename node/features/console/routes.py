@@ -14,7 +14,7 @@ from node.api.framework.routes import pages, route
 from node.api.framework.services import Services
 from node.api.schema.job_schema import decode
 from node.base.errors import NotPermitted
-from node.features.console import serving
+from node.features.console import serving, what_if  # noqa: F401 (what_if registers its route)
 from node.features.console.login_codes import CODE_LIFETIME_S, LoginCodes
 from node.store.token_registry import TokenRegistry
 

@@ -49,6 +49,7 @@ from node.features.backup.creation import BackupCreator
 from node.features.backup.snapshots import ClusterSnapshots
 from node.features.backup.volumes.runner import VolumeBackups
 from node.features.console.login_codes import LoginCodes
+from node.features.console.what_if_runs import WhatIfRuns
 from node.features.ingress.directory import IngressDirectory
 from node.gateway.proxy.catalogue import Catalogue
 from node.gateway.sites.directory import SiteDirectory
@@ -695,6 +696,7 @@ def _make_node(
             LogReader: logs,
             Store: store,
             Suspensions: suspensions,
+            WhatIfRuns: WhatIfRuns(),
             LoginCodes: LoginCodes(KeyRing(key), session_s=3600, uses_tls=False),
             TaskHistory: TaskHistory(lambda: usage),
             TokenRegistry: tokens,

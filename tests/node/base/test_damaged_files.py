@@ -8,6 +8,7 @@ import pytest
 from node.containers.runtime.directory import REMOVED_SUFFIX, all_directories, finish_removals
 from node.driver import load_history
 from node.driver.home_registry import HomeRegistry
+from node.driver.task_history import TaskHistory
 from node.host.set_aside import set_aside
 from node.network.records import AttachmentRecords
 from node.peers.events.log import EventLog
@@ -17,6 +18,7 @@ READERS: dict[str, Callable[[Path], object]] = {
     "events": lambda path: EventLog(path, 60.0, 10).close(),
     "homes": HomeRegistry,
     "load": load_history._read,
+    "task-usage": TaskHistory(dict).restore,
     "network.json": lambda path: AttachmentRecords(path.parent),
 }
 

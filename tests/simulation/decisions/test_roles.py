@@ -46,6 +46,7 @@ ROLE_ONLY = re.compile(
 LISTINGS = {
     "GET /v1/jobs": '"owner":"{}"',
     "GET /v1/search": '"owner":"{}"',
+    "GET /v1/capacity": '"name":"{}"',
     "GET /v1/overview": '"name":"{}"',
     "GET /v1/workflows": '"owner":"{}"',
     "GET /v1/schedules": '"owner":"{}"',
@@ -225,6 +226,8 @@ def _listing_permission(caller: Caller, request: str, cell: str) -> str:
         return "no"
     if text == "[]" and request == "GET /v1/advice":
         return cell  # advice is available only after minutes
+    if request == "GET /v1/capacity" and OTHER not in text:
+        return cell  # it names only the users of idle tasks
     if request == "GET /v1/shares" and OTHER not in text:
         return cell  # homes report usage to the queue leader only periodically
     return "all" if LISTINGS[request].format(OTHER) in text.replace(" ", "") else "own"

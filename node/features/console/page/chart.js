@@ -8,7 +8,8 @@ export const HEIGHT = 100;
 export function axisMaximum(value, base = 1000) {
   const unit = base ** Math.max(0, Math.floor(Math.log(Math.max(1, value)) / Math.log(base)));
   const decade = unit * 10 ** Math.floor(Math.log10(Math.max(1, value / unit)));
-  return Math.max(2, decade * [1, 2, 3, 4, 6, 8, 10].find((step) => step * decade >= value));
+  const steps = decade === 1 ? [2, 4, 6, 8, 10] : [1, 2, 3, 4, 6, 8, 10]; // half of a count must be a whole number
+  return decade * steps.find((step) => step * decade >= value);
 }
 
 export const legendEntry = (colour, text) => h('span', {}, h('i', { class: `key ${colour}` }), text);

@@ -13,7 +13,10 @@ export function bytes(count) {
 }
 
 /** 1500 -> "1.5" (cores). Values of 100 cores or more are rounded to an integer. */
-export const cores = (milli) => (milli < 100_000 ? trimmed(milli / 1000, milli % 1000 ? 2 : 0) : Math.round(milli / 1000).toLocaleString('en'));
+export const cores = (milli) => (milli < 100_000 ? trimmed(milli / 1000, milli < 100 ? 3 : 2) : Math.round(milli / 1000).toLocaleString('en'));
+
+/** 1.256 -> "1.26" */
+export const decimal = (value) => trimmed(value, 2);
 
 /** 0.256 -> "26 %" */
 export const percent = (share) => `${Math.round(share * 100)} %`;

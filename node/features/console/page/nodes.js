@@ -2,7 +2,7 @@
 
 import { bar } from './components.js';
 import { h } from './dom.js';
-import { bytes, cores } from './format.js';
+import { bytes, cores, decimal, percent } from './format.js';
 
 export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', asleep: 'asleep', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', asleep: '☾', cordoned: '⊘' };
@@ -53,40 +53,44 @@ export function extraNames(nodes, { types = false } = {}) {
   return [...names].filter((name) => types || !name.includes('/')).sort();
 }
 
-const extraRatio = (node, name) => `${extraCount(node.committed, name)}/${extraCount(node.allocatable, name)}`;
-const extraShare = (node, name) => extraCount(node.committed, name) / (extraCount(node.allocatable, name) || 1);
+/** Return the committed amount of a GPU type or custom resource. For all GPUs together, parts count as fractions. */
+export const extraCommitted = (node, name) => (name === 'gpu' && node.committed_gpus) || extraCount(node.committed, name);
+
+const extraRatio = (node, name) => `${decimal(extraCommitted(node, name))}/${extraCount(node.allocatable, name)}`;
+const extraShare = (node, name) => extraCommitted(node, name) / (extraCount(node.allocatable, name) || 1);
 
 /** Describe a node's committed GPUs and custom resources, as in "4/4 gpu". */
 export const extraText = (node) => extraNames([node]).map((name) => `${extraRatio(node, name)} ${name}`).join(', ');
 
 /** Describe the total committed and allocatable amounts of all resources. */
 export function committedText(nodes) {
-  const total = (part, amountOf) => nodes.reduce((sum, node) => sum + amountOf(node[part]), 0);
-  const describe = (amountOf, format, label) => `${format(total('committed', amountOf))} of ${format(total('allocatable', amountOf))} ${label}`;
+  const total = (amountOf) => nodes.reduce((sum, node) => sum + amountOf(node), 0);
+  const describe = (amountOf, format, label, committed = (node) => amountOf(node.committed)) =>
+    `${format(total(committed))} of ${format(total((node) => amountOf(node.allocatable)))} ${label}`;
   return [
     describe((amounts) => amounts.cpu_milli, cores, 'CPU cores'),
     describe((amounts) => amounts.memory_bytes, bytes, 'memory'),
-    ...extraNames(nodes).map((name) => describe((amounts) => extraCount(amounts, name), String, name)),
+    ...extraNames(nodes).map((name) => describe((amounts) => extraCount(amounts, name), decimal, name, (node) => extraCommitted(node, name))),
   ].join(', ');
 }
 
 /**
- * Return a fraction that can exceed 1. Use is relative to the allocatable amount, and commitments to the permitted amount.
- * The measure 'fuller' selects the scarcest resource, and 'extra:NAME' a GPU or custom resource.
+ * Return a fraction that can exceed 1. It is relative to the allocatable amount, except for the measure 'fuller',
+ * which is the largest committed share of a permitted amount. 'extra:NAME' selects a GPU or custom resource.
  */
 export function utilization(node, measure) {
   // An overcommitted node can run out of memory while it is far from its permitted amount.
   if (measure === 'load') return Math.max(...['fuller', 'cpuUsed', 'memoryUsed'].map((part) => utilization(node, part)));
   if (measure.startsWith('extra:')) return extraShare(node, measure.slice('extra:'.length));
-  const share = (amounts, field, ratio = 1) => amounts[field] / (node.allocatable[field] * ratio || 1);
+  const share = (amounts, field) => amounts[field] / (node.allocatable[field] || 1);
   const shares = {
-    memory: share(node.committed, 'memory_bytes', node.permitted.memory),
-    cpu: share(node.committed, 'cpu_milli', node.permitted.cpu),
+    memory: share(node.committed, 'memory_bytes'),
+    cpu: share(node.committed, 'cpu_milli'),
     memoryUsed: share(node.used, 'memory_bytes'),
     cpuUsed: share(node.used, 'cpu_milli'),
   };
   if (measure !== 'fuller') return shares[measure];
-  return Math.max(shares.memory, shares.cpu, ...extraNames([node]).map((name) => extraShare(node, name)));
+  return Math.max(shares.memory / (node.permitted.memory || 1), shares.cpu / (node.permitted.cpu || 1), ...extraNames([node]).map((name) => extraShare(node, name)));
 }
 
 /** Draw the used and committed amounts as a bar whose length is the allocatable amount, even if the node overcommits. */
@@ -98,17 +102,21 @@ export function amountBar(node, field, ratio, format) {
   return bar(description, node.used[field] / whole, node.committed[field] / whole, null);
 }
 
+/** Describe a node's permitted overcommit ratios. */
+export const ratioText = ({ permitted }) => `CPU ${decimal(permitted.cpu)}, memory ${decimal(permitted.memory)}`;
+
 /** Draw a labelled bar for each resource of a node. */
 export function tileRows(node) {
-  const row = (label, drawing) => h('span', { class: 'tile-row' }, h('i', {}, label), drawing);
+  const row = (label, drawing, share) => h('span', { class: 'tile-row' }, h('i', {}, label), drawing, h('i', {}, percent(share)));
   const extraRow = (name) => {
     const label = `${name} ${extraRatio(node, name)}`;
-    return row(label, bar(`${label} committed`, extraShare(node, name), 0, null));
+    return row(label, bar(`${label} committed`, 0, extraShare(node, name), null), extraShare(node, name));
   };
   return [
-    row('CPU', amountBar(node, 'cpu_milli', 'cpu', cores)),
-    row('memory', amountBar(node, 'memory_bytes', 'memory', bytes)),
+    row('CPU', amountBar(node, 'cpu_milli', 'cpu', cores), utilization(node, 'cpu')),
+    row('memory', amountBar(node, 'memory_bytes', 'memory', bytes), utilization(node, 'memory')),
     ...extraNames([node]).map(extraRow),
+    (node.permitted.cpu !== 1 || node.permitted.memory !== 1) && h('span', { class: 'tile-row ratio' }, `permitted ratio: ${ratioText(node)}`),
   ];
 }
 

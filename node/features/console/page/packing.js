@@ -2,7 +2,8 @@
 
 import { h } from './dom.js';
 import { legendEntry } from './chart.js';
-import { extraCount, extraNames } from './nodes.js';
+import { decimal } from './format.js';
+import { extraCommitted, extraCount, extraNames } from './nodes.js';
 import { taskLabel } from './ranks.js';
 import { RESOURCES } from './resources.js';
 
@@ -31,9 +32,10 @@ export const packing = (node, { tasks = [], error } = {}) => [
 ];
 
 function extraBar(node, name) {
-  const committed = extraCount(node.committed, name);
+  const committed = extraCommitted(node, name);
   const allocatable = extraCount(node.allocatable, name);
-  const text = `${committed} requested of ${allocatable}`;
+  const busy = name === 'gpu' ? node.gpu_load?.utilization ?? null : null;
+  const text = `${decimal(committed)} requested${busy === null ? '' : ` and ${decimal(busy * allocatable)} used`} of ${allocatable}`;
   return h('div', { class: 'packing' },
     h('small', {}, h('span', {}, h('b', {}, name), ` ${text}`)),
     h('svg:svg', { height: 12, width: '100%', role: 'img', 'aria-label': `${name}: ${text}` },

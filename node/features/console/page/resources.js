@@ -1,16 +1,16 @@
 // The table of committed, used and peak resources, for one node or for all nodes.
 
 import { h } from './dom.js';
-import { bytes, cores, percent, plural } from './format.js';
+import { bytes, cores, decimal, percent, plural } from './format.js';
 import { badge, sorted, table, toNode } from './components.js';
-import { extraCount, extraNames, isAsleep, isStale } from './nodes.js';
+import { extraCommitted, extraCount, extraNames, isAsleep, isStale } from './nodes.js';
 
 /** Each resource is [label, field in amounts, field in ratios, formatter]. */
 export const RESOURCES = [['CPU', 'cpu_milli', 'cpu', cores], ['memory', 'memory_bytes', 'memory', bytes]];
 export const COLUMNS = ['used', 'predicted peak', 'committed', 'permitted', 'allocatable', 'pressure'];
 
-/** Return RESOURCES, followed by the node's GPUs and custom resources. Those have no ratio, and their use is not measured. */
-export const resourcesOf = (node) => [...RESOURCES, ...extraNames([node], { types: true }).map((name) => [name, name, null, String])];
+/** Return RESOURCES, followed by the node's GPUs and custom resources. Those have no ratio. */
+export const resourcesOf = (node) => [...RESOURCES, ...extraNames([node], { types: true }).map((name) => [name, name, null, decimal])];
 
 export const amountOf = (amounts, [, field, ratio]) => (ratio ? amounts[field] ?? 0 : extraCount(amounts, field));
 
@@ -31,7 +31,8 @@ const BY = {
 export function cells(node, [, field, ratio, format]) {
   if (!ratio) {
     const allocatable = format(extraCount(node.allocatable, field));
-    return ['', '', format(extraCount(node.committed, field)), allocatable, allocatable, ''];
+    const busy = field === 'gpu' ? node.gpu_load?.utilization ?? null : null;
+    return [busy === null ? '' : format(busy * extraCount(node.allocatable, field)), '', format(extraCommitted(node, field)), allocatable, allocatable, ''];
   }
   const permitted = node.permitted[ratio];
   const how = node.learns?.includes(ratio) ? ' (learned)' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
@@ -74,6 +75,7 @@ function combine(nodes) {
   allocatable.extra = sumExtra('allocatable');
   committed.extra = sumExtra('committed');
   return {
+    committed_gpus: nodes.reduce((total, node) => total + extraCommitted(node, 'gpu'), 0),
     name: '', allocatable, used, committed, learns: nodes.flatMap((node) => node.learns ?? []),
     peak: nodes.every((node) => node.peak) && sum((node, field) => node.peak[field]),
     permitted: Object.fromEntries(RESOURCES.map(([, field, ratio]) => [ratio, permitted[field] / (allocatable[field] || 1)])),

@@ -25,7 +25,8 @@ const amounts = (field, ratio, format, more) => ({
 const GRAPHS = {
   CPU: amounts('cpu_milli', 'cpu', cores, { unit: 'cores' }),
   Memory: amounts('memory_bytes', 'memory', bytes, { base: 1024 }),
-  Queue: { format: counted, unit: 'jobs', parts: [{ colour: 'filled', label: 'waiting', of: (step) => step.waiting }] },
+  // The history lags behind the current number of waiting jobs on the same page, so the legend has no figure.
+  Queue: { format: counted, unit: 'jobs', note: 'all users, without jobs on hold or with an open dependency', parts: [{ colour: 'filled', label: 'queued', of: (step) => step.waiting }] },
   'Longest wait': { format: duration, base: 60, parts: [{ colour: 'filled', label: 'wait', of: (step) => step.oldest_wait_s }] },
   'Running tasks': { format: counted, parts: [{ colour: 'filled', label: 'running', of: (step) => step.containers }] },
   'Finished tasks': { format: counted, summed: true, parts: [
@@ -68,7 +69,7 @@ function withPhysicalLine(definition, nodes) {
   return { ...definition, parts: parts.toSpliced(-1, 0, { colour: 'line physical', label: 'physical', of: () => size }) };
 }
 
-function graph(name, { format, parts, summed, unit, base }, { steps, step_s: stepS }) {
+function graph(name, { format, parts, summed, unit, base, note }, { steps, step_s: stepS }) {
   const end = Math.floor(Date.now() / 1000 / stepS) + 1;
   const count = STEPS[span()];
   const placed = steps.map((step) => ({ ...step, x: step.unix_s / stepS - end + count })).filter(({ x }) => x >= 0 && x < count);
@@ -78,7 +79,7 @@ function graph(name, { format, parts, summed, unit, base }, { steps, step_s: ste
   const peak = placed.reduce((best, step) => (parts.at(-1).of(step) > parts.at(-1).of(best) ? step : best));
   const description = `${name}, last ${SPANS[span()]}: ${parts.at(-1).label} peaked at ${format(parts.at(-1).of(peak))}, ${ago(peak, end, stepS)}`;
   const title = summed ? `${name} (per ${duration(stepS)})` : unit ? `${name} (${unit})` : name;
-  const legend = parts.toReversed().map((part) => legendEntry(part.colour, `${format(now(part))} ${part.label}`));
+  const legend = parts.toReversed().map((part) => legendEntry(part.colour, note ?? `${format(now(part))} ${part.label}`));
   const ticks = [`${duration(count * stepS)} ago`, `${duration(count * stepS / 2)} ago`, 'now'];
   return chart({ title, legend, description, width: count, most, format, ticks },
     parts.map(({ colour, of }) => h('svg:path', { class: colour, d: path(placed, (step) => HEIGHT * (1 - of(step) / most), !colour.startsWith('line')) })),

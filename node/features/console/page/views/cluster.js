@@ -3,8 +3,12 @@
 import { param, change, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
 import { percent, plural } from '../format.js';
-import { CONDITIONS, MARKS, committedText, commonPrefix, condition, extraNames, extraText, utilization, grouped, groupings, isAsleep, sleptHours, isStale, statusText, tileRows } from '../nodes.js';
+import {
+  CONDITIONS, MARKS, committedText, commonPrefix, condition, extraNames, extraText, utilization,
+  grouped, groupings, isAsleep, sleptHours, isStale, statusText, ratioText, tileRows,
+} from '../nodes.js';
 import { badge, choice, filterField, more, sorted, table, toNode } from '../components.js';
+import { legendEntry } from '../chart.js';
 import { resourceTable } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
 import { healthSummary, loadHealth } from '../health.js';
@@ -15,7 +19,7 @@ const DETAILED_MAX = 24; // with more nodes, tiles are small
 const SHOWN_STEP = 1000;
 const MEASURES = {
   load: 'load',
-  fuller: 'committed',
+  fuller: 'committed of permitted',
   memory: 'memory committed',
   cpu: 'CPU committed',
   memoryUsed: 'memory used',
@@ -47,7 +51,7 @@ export function cluster(context) {
     const is = condition(node);
     return h('a', {
       href: link(`cluster/${encodeURIComponent(node.name)}`), class: `tile heat-${heat} is-${is}${small ? ' small' : ''}`,
-      title: [description, extraText(node)].filter(Boolean).join(', '), 'data-key': node.name,
+      title: [description, !isStale(node) && `committed: ${committedText([node])}, permitted ratio: ${ratioText(node)}`].filter(Boolean).join(', '), 'data-key': node.name,
     },
     h('b', {}, [MARKS[is], node.name.slice(start.length), node.leader && '★'].filter(Boolean).join(small ? '' : ' ')),
     !small && h('span', { class: 'tile-state' }, statusText(node)),
@@ -66,7 +70,7 @@ export function cluster(context) {
   function rows(found, hasExtras) {
     return sorted(found, param('sort'), BY).map((node) => ({ key: node.name, cells: [
       toNode(node.name), badge(`${statusText(node)}${isStale(node) && !isAsleep(node) ? ', figures are stale' : ''}`, condition(node)),
-      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), ...(hasExtras ? [extraText(node)] : []), node.containers,
+      ...['cpu', 'memory', 'cpuUsed', 'memoryUsed'].map((each) => percent(utilization(node, each))), ratioText(node), ...(hasExtras ? [extraText(node)] : []), node.containers,
       h('span', { class: 'why' }, node.trouble || node.suspect),
     ] }));
   }
@@ -99,8 +103,10 @@ export function cluster(context) {
       found.length === 0 && h('p', { class: 'note' }, 'No matching nodes.'),
       as === 'promises' && resourceTable(found, shown, param('sort'), currentLink),
       as === 'table' && table(plural(found.length, 'node'),
-        ['node', 'state', '#CPU|CPU committed', '#memory|memory committed', '#CPU used', '#memory used', ...(extras.length ? ['other resources'] : []), '#containers', 'problem'],
+        ['node', 'state', '#CPU|CPU committed', '#memory|memory committed', '#CPU used', '#memory used', 'permitted ratio', ...(extras.length ? ['other resources'] : []), '#containers', 'problem'],
         rows(found, extras.length > 0).slice(0, shown), { by: BY, sort: param('sort'), currentLink }),
+      h('p', { class: 'legend' }, as === '' && !small && [legendEntry('filled', 'used'), legendEntry('outlined', 'committed')],
+        (as === 'table' || (as === '' && !small)) && `Percentages are ${as ? '' : 'the committed '}shares of a node's allocatable resources. Above 100 %, the node overcommits.`),
       as === '' && map(found.slice(0, shown), by, small),
       more(Math.min(shown, found.length), found.length, 'node'),
       trends(state.past, ['CPU', 'Memory', 'Queue', 'Longest wait', 'Finished tasks'], nodes),

@@ -5,6 +5,7 @@ import { param, change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, duration, plural } from '../format.js';
 import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time } from '../components.js';
+import { gpuNeedText } from '../gpus.js';
 import { RANK_STRIDE, taskLabel } from '../ranks.js';
 import { explanationCard } from './job_explanation.js';
 import { failureGroups } from './job_failures.js';
@@ -21,7 +22,7 @@ const OPERATOR_HOLD = 'held by an operator'; // the API uses the same kind of re
 const DOWNLOAD_TIMEOUT_MS = 30 * 60_000;
 const amounts = (counts) => Object.entries(counts).map(([name, count]) => `${name}: ${count}`).join(', ');
 const FORMATTERS = {
-  cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command, extra: amounts, licences: amounts,
+  cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command, extra: amounts, gpu: gpuNeedText, licences: amounts,
   memory_per_cpu_bytes: bytes,
   workflow: (_, id) => h('a', { href: link(`workflows/${id}`) }, 'Show the graph'),
 };
@@ -184,7 +185,7 @@ export function job(context, id) {
     tail.start(index, failure?.task === index && read?.state !== 'running' ? failure.attempt : 0);
     context.redraw();
     forecast = data.counts.pending > 0 ? await optional(`/v1/queue/starts?ids=${data.id}`, signal) : null;
-    usage = await loadUsage(context.api, id, read, signal);
+    usage = await loadUsage(context.api, data, read, signal);
     if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
       if (data.asked.array && count(FAILED_STATES) !== (failures?.count ?? 0)) failures = await optional(`${path}/failures`, signal);
       summary = await optional(`${path}/summary`, signal);

@@ -5,6 +5,7 @@ import { change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isAsleep, isBuiltInLabel, isStale, statusText } from '../nodes.js';
+import { gpuTable, gpuUsageText, hasGpus, loadGpus } from '../gpus.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
 import { badge, button, definitions, events, missing, table, time, toHours, toJob, whyLink } from '../components.js';
 import { taskLabel } from '../ranks.js';
@@ -18,6 +19,7 @@ const REFRESH_MS = 10_000;
 export function node(context, name) {
   let found = null;
   let held = null;
+  let gpus = {};
   let recentEvents = null;
   let requestedMs = 0;
   const past = {};
@@ -60,7 +62,7 @@ export function node(context, name) {
   const measured = (amount, format) => (typeof amount === 'number' ? format(amount) : '');
   const taskRow = (task) => ({ key: `${task.job}.${task.index}.${task.attempt}`, cells: [
     toJob(task.job), taskLabel(task.index), task.name, task.owner, cores(task.cpu_milli), measured(task.used_cpu_milli, cores),
-    bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), time(task.started_unix_s), whyLink(task.job, false),
+    bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), ...(gpus.gpus ? [gpuUsageText(task.gpu)] : []), time(task.started_unix_s), whyLink(task.job, false),
   ] });
 
   const loading = () => h('p', { class: 'note' }, 'Loading ...');
@@ -91,7 +93,7 @@ export function node(context, name) {
       missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
       held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
         : held.tasks.length > TASKS_MAX ? jobTable()
-        : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', 'started', 'placement'],
+        : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', ...(gpus.gpus ? ['GPU use'] : []), 'started', 'placement'],
           held.tasks.map(taskRow)),
     ];
   }
@@ -119,6 +121,7 @@ export function node(context, name) {
         held && !isStale(found) && [packing(found, held), packingLegend()],
         labels(false),
         h('details', {}, h('summary', {}, 'Built-in labels'), labels(true))),
+      (gpus.gpus?.length > 0 || gpus.error) && h('section', { 'aria-label': 'GPUs', 'data-key': 'gpus' }, h('h2', {}, 'GPUs'), gpuTable(gpus)),
       trends(past, ['CPU', 'Memory', 'Running tasks', 'Finished tasks'], [found]),
       !isStale(found) && h('p', {}, toHours('Hourly usage of tasks and sites', { node: name })),
       h('h2', {}, 'Tasks on this node'),
@@ -152,6 +155,7 @@ export function node(context, name) {
       if (!found) return;
       const reported = isStale(found) ? null : await loadTasks(context.api, name, signal);
       held = reported && !reported.error ? reported : await recordedTasks(signal);
+      gpus = isStale(found) || !hasGpus(found) ? {} : await loadGpus(context.api, name, signal);
       if (!isStale(found)) await loadTrends(context.api, past, name, signal);
       if (!context.api.renew && Date.now() - requestedMs < REFRESH_MS) return;
       recentEvents = (await context.api.list(`/v1/events?node=${encodeURIComponent(name)}&limit=${EVENTS_MAX}`, { signal })).data;

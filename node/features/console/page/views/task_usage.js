@@ -4,15 +4,27 @@ import { h } from '../dom.js';
 import { bytes, cores, duration, percent, plural, timestamp } from '../format.js';
 import { HEIGHT, axisMaximum, chart, legendEntry } from '../chart.js';
 import { bar } from '../components.js';
+import { gpuTable, gpuUsageText, loadGpus } from '../gpus.js';
 import { taskLabel } from '../ranks.js';
 
 const WIDTH = 1000;
 
-/** Fetch the history of a task. Resolve to `{ steps, error }`. */
-export async function loadUsage(api, id, task, signal) {
+/** Fetch the GPUs of a running task, and their usage since its start. */
+async function loadTaskGpus(api, job, task, signal) {
+  const { data } = await api.get(`/v1/nodes/${encodeURIComponent(task.node)}/tasks?job=${job.id}`, { signal });
+  const { gpus, error } = await loadGpus(api, task.node, signal);
+  const isOwn = (holder) => holder.job === job.id && holder.index === task.index;
+  return { gpu: data.find(isOwn)?.gpu, devices: { gpus: gpus?.filter((gpu) => gpu.tasks.some(isOwn)), error } };
+}
+
+const mayHaveGpus = ({ extra = {}, gpu, whole_node: wholeNode } = {}) => gpu || wholeNode || Object.keys(extra).some((name) => name.split('/')[0] === 'gpu');
+
+/** Fetch the history of a task, and its GPUs. Resolve to `{ steps, gpu, devices, error }`. */
+export async function loadUsage(api, job, task, signal) {
   if (!task?.node || task.state === 'pending') return {};
   try {
-    return { steps: (await api.get(`/v1/jobs/${encodeURIComponent(id)}/usage?task=${task.index}`, { signal })).data };
+    const steps = (await api.get(`/v1/jobs/${job.id}/usage?task=${task.index}`, { signal })).data;
+    return { steps, ...(task.state === 'running' && mayHaveGpus(job.asked) && await loadTaskGpus(api, job, task, signal)) };
   } catch (error) {
     if (signal.aborted || error.status === 401) throw error;
     return { error: error.message };
@@ -47,7 +59,8 @@ export function jobUsage(summary, asked) {
   if (!summary?.running && !summary?.finished) return null;
   const amounts = (cpu, memory) => `${cores(cpu)} CPU${memory ? `, ${bytes(memory)}` : ''}`;
   const group = (title, used) => used && [h('b', {}, title), ` Mean use of ${plural(used.tasks, 'task')}: `
-    + `${amounts(used.cpu_milli, used.memory_bytes)} (highest: ${amounts(used.cpu_milli_max, used.memory_bytes_max)}). `];
+    + `${amounts(used.cpu_milli, used.memory_bytes)} (highest: ${amounts(used.cpu_milli_max, used.memory_bytes_max)}). `,
+  gpuUsageText(used.gpu) && `GPUs: ${gpuUsageText(used.gpu)}. `];
   return h('p', { class: 'note', 'data-key': 'summary' },
     group(`Running on ${plural(summary.nodes, 'node')}.`, summary.running),
     group('Finished.', summary.finished),
@@ -55,8 +68,9 @@ export function jobUsage(summary, asked) {
 }
 
 /** Draw the history of a task, and its totals if it has finished. */
-export function taskUsage({ steps = [], error }, task, asked) {
+export function taskUsage({ steps = [], gpu, devices = {}, error }, task, asked) {
   const running = task?.state === 'running';
+  const gpuText = gpuUsageText(running ? gpu : task?.result?.gpu);
   if (!asked?.cpu_milli || !(running || task?.result?.started_unix_s)) return null;
   return h('section', { 'aria-label': 'Resource use', 'data-key': 'usage' },
     h('h2', {}, `Resource use of task ${taskLabel(task.index)}`),
@@ -64,5 +78,7 @@ export function taskUsage({ steps = [], error }, task, asked) {
     running && !error && !steps.length && h('p', { class: 'note' }, 'The graphs appear after the first two samples.'),
     steps.length > 0 && h('div', { class: 'graphs' },
       usageChart('CPU (cores)', steps, 'cpu_milli', asked.cpu_milli, cores), usageChart('Memory', steps, 'memory_bytes', asked.memory_bytes, bytes, 1024)),
-    !running && totals(task.result, asked));
+    !running && totals(task.result, asked),
+    gpuText && h('p', { 'data-key': 'gpu' }, h('b', {}, 'GPU use over the run: '), gpuText),
+    running && gpuTable(devices));
 }

@@ -1,0 +1,126 @@
+"""`POST /v1/what-if` agrees with the command, and runs one bounded forecast at a time.
+
+A child process cannot run in virtual time, so its code runs in the agent. `test_console_capacity.py` runs the child.
+"""
+
+from typing import Any
+
+import msgspec
+import pytest
+import trio
+
+from fofoca_cli import what_if_child
+from node.api.schema.what_if_documents import WhatIfInput
+from node.features.console import what_if_runs
+from node.features.console.what_if_runs import TIME_LIMIT_S, WhatIfRuns
+from scheduler import snapshot
+from tests.simulation.cluster import IMAGE, HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+from tests.simulation.edges.power import CONFIG
+
+
+class Child:
+    delay_s = 0.0
+    time_limit_s = 60.0
+
+    async def simulate(self, encoded: bytes) -> bytes:
+        await trio.sleep(self.delay_s)
+        request = msgspec.msgpack.decode(encoded, type=WhatIfInput)
+        assert 0 < request.time_limit_s <= TIME_LIMIT_S - what_if_runs.REPORT_S
+        request = msgspec.structs.replace(request, time_limit_s=self.time_limit_s)
+        return msgspec.msgpack.encode(what_if_child.respond(request))
+
+
+@pytest.fixture
+def child(monkeypatch: pytest.MonkeyPatch) -> Child:
+    child = Child()
+    monkeypatch.setattr(WhatIfRuns, "simulate", child.simulate)
+    return child
+
+
+def post(shell: Shell, **changes: object) -> Any:
+    return shell.call(shell.cluster.request, "n1", "POST", "/v1/what-if", json=changes)
+
+
+def start_with_backlog(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(cpus=2)] * 2)
+    for node in ("n1", "n2") * 3:
+        shell.at(node).submit("--image", IMAGE, "--cpu", "2", "--time", "1h", "--", "serve")
+    shell.advance(10)
+
+
+@with_shell
+def test_forecast_agrees_with_the_command(shell: Shell, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(snapshot, "JOBS_PER_PAGE_MAX", 2)
+    start_with_backlog(shell)
+    for changes, options in (
+        ({"add": {"n2": 2}}, "--add 2xn2"),
+        ({"remove": ["n2"]}, "--remove n2"),
+        ({"cpu_ratio": 2, "memory_ratio": 1}, "--overcommit 2:1"),
+    ):
+        result = post(shell, **changes).json()
+        printed = shell.ok("sim", "what-if", *options.split(), "--json").json
+        for side in ("now", "then"):
+            waits_s = [job["last_s"] for job in printed[side]["jobs"]]
+            expected = {
+                "started_jobs": 4,
+                "unstarted_jobs": 0,
+                "mean_wait_s": sum(waits_s) / 4,
+                "longest_wait_s": max(waits_s),
+            }
+            assert result[side] == pytest.approx(expected, abs=2), options
+        assert (result["then"]["mean_wait_s"] > result["now"]["mean_wait_s"]) == ("remove" in changes)
+        assert (result["displaced"], result["complete"]) == (len(printed["then"]["moved"]), True)
+
+
+@pytest.mark.slow
+@with_shell
+def test_forecast_counts_sleeping_hosts_and_names_silent_ones(shell: Shell, child: Child) -> None:
+    shell.start_cluster([HostSpec(config=CONFIG)] * 4, ha=True)
+    shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s", "stop_timeout=5s")
+    shell.advance(90)
+    assert shell.nodes()["n4"]["state"] == "asleep"
+    assert post(shell, add={"n4": 1}).json()["missing"] == []
+    shell.cluster.hosts["n3"].crash()
+    response = post(shell, remove=["n4"])
+    assert response.json()["missing"] == shell.ok("sim", "what-if", "--json").json["missing"] == ["n3"]
+    assert response.headers["x-fofoca-missing"] == "n3"
+
+
+@with_shell
+def test_bad_input_is_refused(shell: Shell, child: Child) -> None:
+    shell.start_cluster([HostSpec()])
+    for changes, text in (
+        ({"add": {"n9": 1}}, "Use one of n1."),
+        ({"add": {"n1": 0}}, "add"),
+        ({"add": {"n1": 10**9}}, "A cluster can have at most"),
+        ({"remove": ["n9"]}, "Use one of n1."),
+        ({"cpu_ratio": 0}, "from 0.001 to 100"),
+        ({"ratio": 2}, "ratio"),
+    ):
+        response = post(shell, **changes)
+        assert (response.status_code, text in response.json()["detail"]) == (400, True), response.text
+
+
+@with_shell
+def test_one_forecast_runs_at_a_time_and_has_a_time_limit(shell: Shell, child: Child) -> None:
+    start_with_backlog(shell)
+    responses = []
+
+    async def send(delay_s: float) -> None:
+        await trio.sleep(delay_s)
+        responses.append(await shell.cluster.request("n1", "POST", "/v1/what-if", json={}))
+
+    async def send_two() -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(send, 0)
+            nursery.start_soon(send, 5)
+
+    child.delay_s = 1000
+    shell.call(send_two)
+    assert [response.status_code for response in responses] == [503, 413]
+    assert "is computing a forecast for" in responses[0].text
+    assert "`fofoca sim what-if`" in responses[1].text
+    child.delay_s = child.time_limit_s = 0
+    partial = post(shell).json()
+    assert (partial["complete"], {job["then"] for job in partial["jobs"]}) == (False, {"not yet"})
