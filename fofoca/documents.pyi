@@ -234,6 +234,7 @@ class BarDocument(TypedDict):
     start_unix_s: float
     end_unix_s: float | None
     share: float
+    is_lost: bool
 
 class BrokenLinkDocument(TypedDict):
     source: str
@@ -336,9 +337,11 @@ class DrainBody(TypedDict):
 
 class DrainPlanBody(TypedDict):
     nodes: Sequence[str]
+    move_volumes: NotRequired[bool]
 
 class DrainPlanDocument(TypedDict):
-    nodes: list[str]
+    stopped_services: list[str]
+    volumes: list[str]
 
 class DrainedDocument(TypedDict):
     node: str
@@ -1005,6 +1008,7 @@ class NodeDocument(TypedDict):
     address: str
     accepting: bool
     draining: bool
+    condition: str
     trouble: str
     suspect: str
     closed_for: str
@@ -1103,6 +1107,7 @@ class PartialNodeDocument(TypedDict, total=False):
     address: ReadOnly[str]
     accepting: ReadOnly[bool]
     draining: ReadOnly[bool]
+    condition: ReadOnly[str]
     trouble: ReadOnly[str]
     suspect: ReadOnly[str]
     closed_for: ReadOnly[str]
@@ -1672,6 +1677,11 @@ class ServiceDocument(TypedDict):
     state: str
     replicas: int
     ready: int
+    serving: int
+    status: str
+    readiness: str
+    reason: str
+    previous_version: int
     doing: str
     image: str
     command: list[str]

@@ -394,9 +394,7 @@ def _deployed(project: Project, typed: Sequence[str]) -> list[str]:
         SERVICE=lambda service: service["service"],
         NAME=lambda service: service["name"],
         VERSION=lambda service: service["version"],
-        STATE=lambda service: (
-            display_state(service) if service["replicas"] or "final_failure" in service else "stopped"
-        ),
+        STATE=display_state,
         READY=ready_count,
         NODES=lambda service: " ".join(sorted({instance["node"] for instance in service["instances"]} - {""})),
         IMAGE=lambda service: service["image"],

@@ -410,6 +410,7 @@ def _lost_host_row(node: NodeDocument) -> list[Any]:
     """
     failover_node = node["labels"][FAILOVER_LABEL]
     notes = [f"{failover_node} has taken over its jobs"] if node.get("stand_in") else []
+    notes += filter(None, [node.get("condition")])
     if node.get("leader"):
         notes.insert(0, f"queue leader (running on {failover_node})")
     notes += _label_notes(node["labels"])
@@ -427,16 +428,10 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
     notes = []
     if node.get("leader"):
         notes.append("queue leader")
-    if power_note := _power_note(node):
-        notes.append(power_note)
-    elif node.get("draining"):
-        notes.append("draining" if node.get("containers") else "drained")
-    elif not node.get("accepting", True) and not node.get("trouble") and node["state"] not in ("failed", "left"):
-        notes.append("cordoned")
-    if node.get("trouble") and node.get("draining"):
-        notes[-1] += f": {node['trouble']}"
-    elif node.get("trouble"):
-        notes.append(f"{'recent error' if node.get('accepting', True) else 'unhealthy'}: {node['trouble']}")
+    is_open = node.get("accepting", True) or node["state"] in ("failed", "left")
+    condition = node.get("condition", "" if is_open or node.get("trouble") else "cordoned")  # Release 0.10 has none.
+    power = node.get("power")
+    notes += filter(None, [": ".join(filter(None, [condition, node.get("trouble")])), power and power["error"]])
     if node.get("closed_for"):
         notes.append(f"reason: {node['closed_for']}")
     notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]
@@ -464,15 +459,6 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
         node.get("containers", 0),
         ", ".join(notes),
     ]
-
-
-def _power_note(node: NodeDocument) -> str:
-    power = node.get("power")
-    if power is None:
-        return ""
-    if power["state"] in ("draining", "drained", "stopping") and node["state"] == "alive":
-        return "about to reboot" if power["request"] == "reboot" else "about to sleep"
-    return power["error"]
 
 
 def _format_reservation(window: NodeReservationDocument) -> str:

@@ -29,6 +29,7 @@ from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import TERMINAL, print_warning
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.plain_text import printable
+from node.operations.service_status import described
 from node.operations.services import display_state, ready_count, summary
 from scheduler.model.options import SERVICE_OPTIONS
 from scheduler.services.projects import PROJECT_LENGTH_MAX, qualified_name, truncate_with_hash
@@ -344,7 +345,6 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
     head = ["SERVICE", "OWNER", "VERSION", "STATE", "READY", "IMAGE", "PUBLISHED", "REASON"]
     rows = []
     for service in services:
-        problem = _describe_problem(agents, service) if len(services) <= EXPLAINED_MAX else ""
         row = [
             service["name"],
             service["owner"],
@@ -353,7 +353,7 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
             ready_count(service),
             service["image"],
             " ".join(service["publish"]),
-            problem,
+            described(_from_controller(agents, service) if len(services) <= EXPLAINED_MAX else service)["reason"],
         ]
         rows.append(row)
     width = table_width(wide)
@@ -363,28 +363,11 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
         print_compact(head, rows, width, LIST_REDUCTIONS)
 
 
-def _describe_problem(agents: Agents, service: ServiceDocument) -> str:
-    """Return a description of the service's problem, or "".
-
-    The details come from the service's controller, because a service can have a problem while all its instances are
-    running.
-    """
+def _from_controller(agents: Agents, service: ServiceDocument) -> ServiceDocument:
+    """Read a listed service again, because only its controller has the restarts of instances that are all running."""
     with contextlib.suppress(ApiProblem, AgentUnreachable):
-        service = agents.get_service(service["name"], owner=service["owner"]).json()
-    reasons = (instance["reason"] for instance in service["instances"])
-    activity = service["doing"] if not service["instances"] and service["replicas"] else ""
-    final_failure = service.get("final_failure") or service.get("update_failure", "")
-    for problem in (_describe_failed_deployment(service), *reasons, activity, final_failure):
-        if problem:
-            return problem
-    return ""
-
-
-def _describe_failed_deployment(service: ServiceDocument) -> str:
-    version = service["failed_version"]
-    if not version:
-        return ""
-    return f"deployment of version {version} failed: {service['failed_reason']}"
+        return agents.get_service(service["name"], owner=service["owner"]).json()
+    return service
 
 
 @service.command("show", short_help="Show a service and its instances.")
@@ -415,8 +398,9 @@ def _print_service(status: ServiceDocument) -> None:
     print(printable(summary(status)))
     if status.get("address"):
         print(f"address: {status['address']} (reachable only from the cluster's containers and nodes)")
-    if failure := _describe_failed_deployment(status):
-        print(printable(failure))
+    reason = described(status)["reason"]
+    if reason not in ("", status["doing"], *(instance["reason"] for instance in status["instances"])):
+        print(printable(reason))
     _print_instances(status["instances"])
     if "definition" in status and table_width(wide=False) is not None:  # Scripts read the table up to the end.
         print("", *definition_lines(status["definition"]), sep="\n")

@@ -42,7 +42,7 @@ ANNOUNCE_HOSTS_MAX = 16
 """In a larger cluster, corrections spread by repair. Announcing each would cost a call between every pair of nodes."""
 STAGGER_S_MAX = 10.0
 ADDRESSES_MAX = 1024
-_CORDON_CHANGES = (NoticeKind.NODE_CORDONED, NoticeKind.NODE_DRAINED, NoticeKind.NODE_UNCORDONED)
+_CORDON_CHANGES = (NoticeKind.NODE_CORDONED, NoticeKind.NODE_DRAINING, NoticeKind.NODE_UNCORDONED)
 
 log = logs.get("members")
 

@@ -24,6 +24,7 @@ from node.operations.program import (
     warning,
     warnings_of,
 )
+from node.operations.service_status import described, is_stopping
 from scheduler.model.job_warning import WarningText
 
 Versions = Sequence[tuple[str, int]]
@@ -249,7 +250,7 @@ def follow(
     reported = ""
     rollback_started_s = None
     while not _is_settled(status, version, monitored=monitored):
-        activity = "waiting for the instances to exit" if _is_stopping(status) else status["doing"]
+        activity = "waiting for the instances to exit" if is_stopping(status) else status["doing"]
         if not activity and status["state"] == "healthy":
             activity = f"monitoring version {version}"
         if activity and activity != reported:
@@ -303,15 +304,10 @@ def _is_settled(status: ServiceDocument, version: int, *, monitored: bool) -> bo
     if _awaits_proof(status, version, monitored=monitored):
         return "update_failure" in status or bool(_unhealthy_reason(status))
     return (
-        (status["state"] in ("healthy", "failed") and not _is_stopping(status))
+        (status["state"] in ("healthy", "failed") and not is_stopping(status))
         or status["version"] > version
         or bool(_unhealthy_reason(status))
     )
-
-
-def _is_stopping(status: ServiceDocument) -> bool:
-    """Return whether a service was scaled to zero and still has instances that have not exited."""
-    return not status["replicas"] and bool(status["leaving"] or status["instances"])
 
 
 def _deployment_error(status: ServiceDocument, version: int) -> str:
@@ -326,33 +322,19 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
 
 
 def display_state(status: ServiceDocument, *, on_terminal: bool = False) -> str:
-    """Return the state to display.
-
-    The API reports `degraded` even if no instance is ready, which is shown as `down`. It reports `healthy` for a
-    stopped service.
-    """
-    if not status["replicas"] and "final_failure" in status:
-        return "failed"
-    if not status["replicas"] and status["state"] != "failed":
-        return "stopping" if _is_stopping(status) else "stopped"
-    if status["instances"] and all(instance.get("paused") for instance in status["instances"]):
-        return "paused"
-    if status["state"] == "degraded" and not status["ready"]:
-        # A frozen agent's instances still serve, but it looks like a failed host, for which scripts expect `down`.
-        return "unconfirmed" if on_terminal and status.get("unconfirmed") else "down"
-    return str(status["state"])
+    """Return the API's `status`. Scripts expect `down` for a failed host, which looks like a frozen agent."""
+    words = described(status)["status"]
+    return "down" if words == "unconfirmed" and not on_terminal else words
 
 
 def ready_count(status: ServiceDocument) -> str:
-    """Return READY/WANTED for a table. The remaining instances of a service that is stopping do not count."""
-    if not status["replicas"]:
-        return "0/0"
-    return f"{status['ready']}/{status['replicas']}"
+    """Return READY/WANTED for a table."""
+    return f"{described(status)['serving']}/{status['replicas']}"
 
 
 def summary(status: ServiceDocument) -> str:
+    text = f"{status['name']}: version {status['version']}, {display_state(status)}"
     if not status["replicas"]:
-        return f"{status['name']}: version {status['version']}, {display_state(status)}"
+        return text
     activity = f": {status['doing']}" if status["doing"] else ""
-    ready = f"{status['ready']} of {status['replicas']} instances ready"
-    return f"{status['name']}: version {status['version']}, {display_state(status)}, {ready}{activity}"
+    return f"{text}, {described(status)['readiness']}{activity}"

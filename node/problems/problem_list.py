@@ -9,6 +9,7 @@ from cluster.problems.facts import Facts
 from cluster.problems.model import Problem
 from cluster.problems.rules import find_problems
 from scheduler.model.service import ServiceState, ServiceView
+from scheduler.services.monitoring import is_paused
 
 REUSE_FACTOR = 100
 """A list is reused for this multiple of the time that it took to build, because anyone can request the metrics."""
@@ -35,7 +36,7 @@ class ProblemList:
 def state_for_clients(view: ServiceView) -> str:
     """Return a service's state from the view of its clients."""
     if not view.service.replicas or any(instance.ready for instance in view.instances):
-        if view.state is ServiceState.FAILED:
+        if view.state is ServiceState.FAILED or (view.service.replicas and is_paused(view.service)):
             return "degraded"
         return view.state.value
     return "down" if view.service.proven else "unproven"

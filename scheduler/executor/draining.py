@@ -46,6 +46,7 @@ class DrainState(NodePart):
         self._deadline_unix_s: float | None = None
         self.is_cordoned = False
         self._is_draining = False
+        self._must_announce_end = False
         self._is_closed_for_power = False
         self._evicts_for_power = False
         self._clock = WallClock()
@@ -63,6 +64,7 @@ class DrainState(NodePart):
             # Reports omit the field only if it is the very same object as their default.
             self._reporter.cordon_reason = row.closed_for if row.closed_for != NO_REASON else NO_REASON
             self._set(fx, row.accepting, row.draining, row.deadline_unix_s)
+            self._must_announce_end = self._capacity.containers > 0
 
     def on_accepting(self, fx: Effects, event: SetAccepting) -> None:
         """Cordon or uncordon the node. Either one cancels a drain in progress."""
@@ -87,12 +89,10 @@ class DrainState(NodePart):
             when = "may finish"
         else:
             when = f"have {event.deadline_s:g} s to finish"
-        text = f"drained: services move to other nodes, batch tasks {when}"
-        fx.notify(
-            Notice(
-                NoticeKind.NODE_DRAINED, with_reason(text, event.reason[:REASON_CHARS_MAX]), node=self._me, by=event.by
-            )
-        )
+        text = f"draining: services move to other nodes, batch tasks {when}"
+        text = with_reason(text, event.reason[:REASON_CHARS_MAX])
+        fx.notify(Notice(NoticeKind.NODE_DRAINING, text, node=self._me, by=event.by))
+        self._must_announce_end = True
 
     def close_for_power(self, fx: Effects, *, is_closed: bool, evicts: bool) -> None:
         """Close or open the node for its power state. An operator's cordon or drain is independent of this."""
@@ -159,6 +159,10 @@ class DrainState(NodePart):
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)
+        if self._must_announce_end and self._is_draining and not self._capacity.containers:
+            self._must_announce_end = False
+            text = with_reason("drained: no task is left", self._reporter.cordon_reason[0])
+            fx.notify(Notice(NoticeKind.NODE_DRAINED, text, node=self._me))
 
     def _set(self, fx: Effects, accepting: bool, draining: bool, deadline_unix_s: float | None) -> None:
         self._timers.cancel(("drain", None))

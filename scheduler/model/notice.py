@@ -49,7 +49,8 @@ class NoticeKind(enum.StrEnum):
     NODE_BACK = "node.back"
     NODE_CORDONED = "node.cordoned"
     NODE_UNCORDONED = "node.uncordoned"
-    NODE_DRAINED = "node.drained"
+    NODE_DRAINING = "node.draining"
+    NODE_DRAINED = "node.drained"  # Its last task has left.
     POWER_CHANGED = "power.changed"  # The host is switched off or on.
     POWER_FAILED = "power.failed"
     NODE_UNFIT = "node.unfit"  # A fault prevents the node from working.

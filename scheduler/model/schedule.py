@@ -41,7 +41,7 @@ class Run(msgspec.Struct, frozen=True, gc=False, array_like=True):
     state: str = ""
     """The job's final state, once it has finished."""
     why: str = ""
-    """The reason why no job was started."""
+    """The reason why no job was started, or why the job failed."""
 
 
 class Schedule(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):

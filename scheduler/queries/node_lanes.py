@@ -36,6 +36,7 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     - `job`, `name`, `owner`: 0 or empty if they differ between the bar's tasks.
     - `end_unix_s`: for a running or planned task, the end of its time limit, or null if it has none.
     - `share`: the largest fraction of any of the node's allocatable resources that the tasks request.
+    - `is_lost`: whether the attempts ended with the failure of their host.
     """
 
     node: str
@@ -47,6 +48,7 @@ class Bar(msgspec.Struct, frozen=True, kw_only=True, gc=False):
     start_unix_s: float
     end_unix_s: float | None
     share: float
+    is_lost: bool = False
 
 
 class LaneQuery(msgspec.Struct, frozen=True, kw_only=True):
@@ -145,7 +147,8 @@ class Lanes:
             if result.started_unix_s and result.ended_unix_s >= self.query.from_unix_s:
                 span = (result.started_unix_s, result.ended_unix_s)
                 request = task.grant_of(attempt) or self._inferred(job, node, index, attempt)
-                yield self._bar(job, node, request, _outcome(result), span)
+                bar = self._bar(job, node, request, _outcome(result), span)
+                yield replace(bar, is_lost=True) if result.lost else bar
 
     def _inferred(self, job: Job, node: str, index: int, attempt: int) -> Resources:
         return grant_on(job.spec, job.request_of(index, attempt), self.query.nodes[node])
@@ -195,7 +198,7 @@ def _merge(query: LaneQuery, bars: Iterable[Bar], column_s: float, *, by_job: bo
     short: defaultdict[tuple[float, object], list[Bar]] = defaultdict(list)
     for bar in bars:
         start_s, end_s = query.visible_span(bar)
-        kind = (bar.state, by_job and bar.job, bar.end_unix_s is None)
+        kind = (bar.state, bar.is_lost, by_job and bar.job, bar.end_unix_s is None)
         if end_s - start_s < column_s and bar.state not in ("running", "planned"):
             middle_s = (start_s + end_s) / 2
             short[middle_s // column_s, kind].append(bar)

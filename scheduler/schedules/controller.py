@@ -30,6 +30,7 @@ from scheduler.executor.executor import Executor
 from scheduler.home.dependencies import after_exits
 from scheduler.home.jobs import Job
 from scheduler.model.actions import ClaimRun
+from scheduler.model.condition import shorten_text
 from scheduler.model.errors import SchedulerError
 from scheduler.model.events import RunClaimed, RunClaimsEnabled, SubmitJob
 from scheduler.model.job import JobSpec, State
@@ -389,7 +390,8 @@ class ScheduleController(Component):
         """Return a run with its final state filled in, if it is a finished job whose home is this node."""
         job = self._jobs.get(run.job) if run.job and not run.state else None
         if job is not None and job.finished:
-            return replace(run, state=job.state.value)
+            failure = job.last_failure if job.state in (State.FAILED, State.LOST) else None
+            return replace(run, state=job.state.value, why=shorten_text(failure.reason) if failure else "")
         return run
 
     def _check_due(self, fx: Effects, schedule: Schedule, unix_s: float) -> None:

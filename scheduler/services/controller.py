@@ -32,7 +32,7 @@ from scheduler.model.service import REPLICAS_MAX, Instance, Service, service_key
 from scheduler.model.task import Allocation
 from scheduler.services.definitions import SERVICE_KIND, Definitions
 from scheduler.services.events import emit_service_event
-from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_global, is_temporarily_unavailable
+from scheduler.services.global_mode import RECOUNT_INTERVAL_S, is_cordoned, is_global, is_temporarily_unavailable
 from scheduler.services.instance_spec import (
     instance_spec,
     share_files,
@@ -357,6 +357,9 @@ class ServiceController(Component):
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
         occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}
+        # A cordon stops no instance. An update does, because it would wait forever for the replacement on that node.
+        current = (instance for instance in instances if instance.version == service.version and not instance.leaving)
+        eligible |= {instance.node for instance in current if is_cordoned(self._view, instance.node)}
         replicas = min(max(1, len(eligible)), REPLICAS_MAX)
         if replicas == service.replicas:
             return False

@@ -6,6 +6,7 @@ stopped.
 
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice
+from scheduler.model.power import PowerState
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 
@@ -27,6 +28,14 @@ def is_temporarily_unavailable(view: ClusterView, name: str) -> bool:
     if not view.has_host(name):
         return node.membership in (Membership.DOWN, Membership.LEFT)
     return node.report is None or node.report.is_unfit
+
+
+def is_cordoned(view: ClusterView, name: str) -> bool:
+    """Return whether a node accepts no new tasks, but is neither drained nor switched off."""
+    node = view.get(name)
+    if node is None or node.report is None or not view.has_host(name):
+        return False
+    return not node.usable and not node.report.draining and node.power is PowerState.AWAKE
 
 
 def replicas_for_request(spec: JobSpec | None, requested: int, current: int) -> int:

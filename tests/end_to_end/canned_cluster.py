@@ -136,6 +136,8 @@ class _CannedResponses:
         self.queries.append((path, query))
         if words[0] == "services" and len(words) > 1:
             return next(service for service in self.workloads["services"] if service["name"] == words[1])
+        if words[0] == "containers" and len(words) > 1:
+            return self._applications()["containers"][0]
         if words == ["cluster", "problems"]:
             return self._problems()
         if words[0] == "search":
@@ -197,6 +199,7 @@ class _CannedResponses:
             "host-names": [{"host": "shop.example", "path": "", "owner": "ana", "service": "shop", "port": 8000,
                             "shadowed": False, "certificate": "valid", "issuer": "acme", "expires_unix_s": self.now}],
             "volume-backups": [{**owned, "state": "late", "every_s": 900, "keep": "24h,7d", "repository": node,
+                                "nodes": self.names[:2], "note": "",
                                 "latest": {"unix_s": self.now - 7200}, "error": ""}],
         }  # fmt: skip
 
@@ -328,6 +331,7 @@ def _node(number: int, total: int, rng: random.Random) -> dict[str, Any]:
         "labels": {"arch": "x86_64", "max.pids": "4096", **({} if few else {"rack": f"rack{rack:02}"})},
         "leader": number == 1, "address": f"10.78.0.{number}:8642",
         "accepting": number not in (4, 55, 56), "draining": False, "orphans": {},
+        "condition": {4: "cordoned", 55: "cordoned", 56: "cordoned", 120: "unhealthy"}.get(number, ""),
         "trouble": "its disk is full" if number == 120 else "",
     }  # fmt: skip
 

@@ -7,6 +7,7 @@ import msgspec
 from node.api.schema.documents import InstanceDocument, ServiceDocument, SiteDocument
 from node.api.storage.volumes import VolumeDocument
 from node.api.workloads.schedules import RunDocument, ScheduleDocument
+from node.operations.service_status import described
 from scheduler.model.system_container import root_volume_name
 from scheduler.queries.shares_view import QuotaView, SharesView
 
@@ -37,7 +38,8 @@ def workloads(nodes: list[str], now: float) -> dict[str, Any]:
             QuotaView("user/ana", "cpu", 120, 128), QuotaView("account/physics", "memory", 300 * GIB, 1024 * GIB),
         ]),
     }  # fmt: skip
-    return dict(msgspec.json.decode(msgspec.json.encode(documents)))
+    responses = msgspec.json.decode(msgspec.json.encode(documents))
+    return responses | {"services": list(map(described, responses["services"]))}
 
 
 def _service(name: str, node: str, replicas: int, ready: int, **more: Any) -> ServiceDocument:

@@ -67,7 +67,7 @@ def test_broken_service_is_diagnosed_and_rolled_back(n1, browser, tmp_path):
     browser.until_text("cannot reach the database", "[aria-label='Last failure']")
     browser.click("[data-act=rollback]")
     browser.confirm()
-    browser.until_text("Version 1, 1 of 1 instance ready")
+    browser.until_text("Version 1, 1 of 1 instances ready")
     browser.until_text("healthy", "h1")
     browser.click("[data-act=stop]")
     browser.confirm("shop")

@@ -162,7 +162,7 @@ def test_failed_elements_are_rerun_with_more_memory(site, browser):
 def test_service_is_found_through_its_tab(browser):
     browser.click("#nav [data-key=services]")
     browser.click("tbody a[href*='services/ana/shop']")
-    browser.until_text("1 of 1 instance ready")
+    browser.until_text("1 of 1 instances ready")
     assert "n4" in browser.text("tbody")
 
 

@@ -137,10 +137,10 @@ def test_list_explains_service_without_instances(fofoca: Callable[..., Any], age
 
 
 def test_list_names_failed_version(fofoca: Callable[..., Any], agent: Any) -> None:
-    known = service(version=2, failed_version=1, failed_reason="unhealthy")
+    known = service(version=1, failed_version=2, failed_reason="unhealthy")
     agent.prepare("GET", "/v1/services", [known])
     agent.prepare("GET", PATH, known)
-    assert fofoca("service", "ls").out.splitlines()[1].endswith("deployment of version 1 failed: unhealthy")
+    assert fofoca("service", "ls").out.splitlines()[1].endswith("deployment of version 2 failed: unhealthy")
 
 
 def test_compose_completion_dependency_runs_once_as_job(fofoca: Callable[..., Any], agent: Any, tmp_path: Path) -> None:
@@ -175,6 +175,7 @@ def test_service_without_ready_instance_is_shown_as_down(fofoca: Callable[..., A
     """The JSON output keeps the state name of earlier releases."""
     for ready, word in ((0, "down"), (1, "degraded")):
         known = service(state="degraded", ready=ready, replicas=2)
+        known["instances"][0]["ready"] = bool(ready)
         agent.prepare("GET", "/v1/services", [known])
         agent.prepare("GET", PATH, known)
         assert fofoca("service", "ls").out.splitlines()[1].split()[3] == word

@@ -40,7 +40,7 @@ def cluster(agent: Any) -> None:
     stuck = {**waiting, "job": 3, "position": None, "unschedulable": TOO_LARGE}
     service = {"name": LONG, "owner": LONG, "version": 1, "state": "degraded", "ready": 0, "replicas": 1, "image": LONG,
                "publish": ["80:80/tcp"], "failed_version": 2, "failed_reason": LONG, "instances": [],
-               "doing": ""}  # fmt: skip
+               "doing": "", "versions": [1, 2]}  # fmt: skip
     agent.prepare("GET", "/v1/jobs", [job(1, "running"), job(2, "pending"), *(job(n, "failed") for n in range(3, 43))])
     agent.prepare("GET", "/v1/search", matches(job(1, "running"), job(2, "pending")))
     agent.prepare("GET", "/v1/queue", {"leader": "n1", "waiting": 2, "jobs": [waiting, stuck]})

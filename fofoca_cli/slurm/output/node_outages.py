@@ -14,7 +14,8 @@ _BEGINS = {
     "node.left": "DOWN*",
     "node.unfit": "FAIL",
     "node.cordoned": "DRAIN",
-    "node.drained": "DRAIN",
+    "node.draining": "DRAIN",
+    "node.drained": "DRAIN",  # Release 0.10 emits it at the start of a drain.
 }
 _ENDS = {
     # An agent that restarts does not report the end of its predecessor's fault.

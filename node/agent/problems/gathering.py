@@ -28,6 +28,7 @@ from node.problems.receivers import Receivers
 from node.volumes.names import unoffered_volumes
 from scheduler.model.spec.files import UNAVAILABLE_LABEL
 from scheduler.placement.requirements import FAILOVER_LABEL, HOMES_DIFFERENCE, volume_error_label
+from scheduler.services.monitoring import is_paused
 
 
 @dataclass(frozen=True)
@@ -97,15 +98,17 @@ class FactSources:
     def _services_by_state(self) -> dict[str, list[Workload]]:
         by_state = defaultdict(list)
         for view in self.parts.driver.machine.services("", trio.current_time()):
-            by_state[state_for_clients(view)].append(Workload(view.service.owner, view.service.name, view.doing))
+            service = view.service
+            cause = service.update_failure if is_paused(service) else view.doing
+            by_state[state_for_clients(view)].append(Workload(service.owner, service.name, cause))
         return by_state
 
     def _failing_schedules(self) -> Iterator[Workload]:
         for view in self.parts.driver.machine.schedules("", time.time()):
             schedule = view.schedule
-            has_failed = any(run.state in ("failed", "lost") for run in schedule.runs[-1:])
-            if (view.doing or has_failed) and not schedule.paused:
-                yield Workload(schedule.owner, schedule.name, view.doing)
+            failures = [run.why for run in schedule.runs[-1:] if run.state in ("failed", "lost")]
+            if (view.doing or failures) and not schedule.paused:
+                yield Workload(schedule.owner, schedule.name, view.doing or failures[0])
 
     def _lost_volumes(self, local: dict[str, LocalFacts]) -> Iterator[LostVolume]:
         volumes = self.base.volumes.registry.of("")

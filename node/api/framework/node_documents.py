@@ -30,7 +30,7 @@ from node.peers.gossip import GossipService
 from scheduler.model.allocated import count_gpus
 from scheduler.model.gpu_packing import as_whole_gpus, shared_gpus
 from scheduler.model.gpus import visible_extra
-from scheduler.model.power import HostPower
+from scheduler.model.power import HostPower, PowerRequest, PowerState
 from scheduler.model.report import Outlook, Report
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition, Reservation
@@ -42,6 +42,7 @@ ENCODE_BATCH_SIZE = 200
 LISTED_AFTER_REMOVAL_S = 30 * 86_400.0
 Reservations = Mapping[str, tuple[NodeReservationDocument, ...]]
 _UNKNOWN = Report(node="", number=0, boot_epoch=0, sequence=0, capacity=Resources(), allocatable=Resources())
+_LEAVING = (PowerState.DRAINING, PowerState.DRAINED, PowerState.STOPPING)
 _UNKNOWN_HOST = HostProfile(api_address="", gossip_address=("", 0))
 
 
@@ -60,6 +61,8 @@ class NodeFacts(NamedTuple):
     """The node's own host, if the other facts describe a failover agent."""
     power: HostPower | None
     cordon: Cordon | None
+    was_cordoned: bool
+    """Whether the record of an absent host has a cordon. Its last report accepts no tasks in any case."""
 
 
 def archived_homes(services: Services, job_homes: Collection[str] | None = None) -> list[str]:
@@ -173,6 +176,7 @@ def _facts(
         failed_host=_profile(services, name) if describes_failover_agent else None,
         power=power,
         cordon=services.hosts.records.cordons.table.get(name),
+        was_cordoned=not host.is_running and _profile(services, name).cordon is not None,
     )
 
 
@@ -222,6 +226,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         address=failed_host.api_address if failed_host else facts.address,
         number=facts.number or None,
         state=facts.state,
+        condition=_condition(facts, report),
         stand_in=failover_node if facts.home.is_reachable else "",
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
@@ -248,6 +253,21 @@ def _document(facts: NodeFacts) -> NodeDocument:
         power=_power(facts.power) if facts.power else msgspec.UNSET,
         **_outlook(report.outlook),
     )
+
+
+def _condition(facts: NodeFacts, report: Report) -> str:
+    """Return the words that clients print beside a node's `state`."""
+    power = facts.power
+    if power is not None and facts.state == "alive" and power.state in _LEAVING:
+        return "about to reboot" if power.request is PowerRequest.REBOOT else "about to sleep"
+    if report.draining:
+        return "draining" if report.containers else "drained"
+    if facts.state in ("failed", "left") or facts.failed_host:
+        is_cordoned = not facts.cordon.accepting if facts.cordon else facts.was_cordoned
+        return "cordoned" if is_cordoned else ""
+    if report.trouble:
+        return "recent error" if report.accepting else "unhealthy"
+    return "" if report.accepting else "cordoned"
 
 
 def _power(record: HostPower) -> NodePowerDocument:

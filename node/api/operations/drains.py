@@ -9,19 +9,29 @@ from node.api.workloads.drain_check import check_drain
 from node.base.errors import InvalidValue
 from node.operations.volumes import DrainBody, plan_drain
 from scheduler.model.formatting import abbreviate_list
+from scheduler.model.system_container import describe_volume
 
 
-class DrainPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The nodes that will be drained one after another, without their volumes."""
+class DrainPlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The nodes to drain, and whether their volumes would move, as with `POST /v1/drains`."""
 
     nodes: list[str]
+    move_volumes: bool = False
+
+
+class DrainPlan(msgspec.Struct, frozen=True):
+    """The services that a drain would leave without an instance, and the volumes and containers on its nodes."""
+
+    stopped_services: list[str]
+    volumes: list[str]
 
 
 @route("POST /v1/drain-plans", operators="drain a node")
-async def plan(context: RequestContext, body: DrainPlan) -> DrainPlan:
-    """Check the risk of draining all these nodes, without changing anything."""
-    await check_drain(context, body.nodes)
-    return body
+async def plan(context: RequestContext, body: DrainPlanBody) -> DrainPlan:
+    """Check the risk of draining all these nodes and report the effects, without changing anything."""
+    stopped = await check_drain(context, body.nodes, moves_volumes=body.move_volumes)
+    volumes = (volume for volume in context.services.volumes.registry.of("") if volume.node in body.nodes)
+    return DrainPlan(stopped, [f"{volume.owner}'s {describe_volume(volume.name)}" for volume in volumes])
 
 
 @route("POST /v1/drains", status=202, operators="drain a node")

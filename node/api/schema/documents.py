@@ -732,6 +732,9 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A service.
 
     - `state`: healthy, updating, degraded or failed.
+    - `status`, `readiness`, `reason`: the state, the number of instances and the cause of any trouble, for people.
+    - `serving`, `ready`: the number of ready instances of all versions, at most `replicas`, and of `version`.
+    - `previous_version`: the default target of a rollback, or 0 if there is none.
     - `version`: the current version, or 0 if the first version never became healthy.
     - `address`: the stable address that the service's name resolves to. It is empty if containers have no private
       network.
@@ -760,6 +763,11 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     state: str
     replicas: int
     ready: int
+    serving: int = 0
+    status: str = ""
+    readiness: str = ""
+    reason: str = ""
+    previous_version: int = 0
     doing: str
     image: str
     command: list[str]

@@ -41,6 +41,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     """A node, as seen by the responding node.
 
     - `state`: alive, suspect, down, failed, left, asleep or starting.
+    - `condition`: cordoned, draining, drained, unhealthy, recent error, about to sleep, about to reboot, or empty.
     - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
     - `closed_for`: the operator's reason for cordoning or draining the node.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
@@ -74,6 +75,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     accepting: bool
     draining: bool = False
+    condition: str = ""
     trouble: str = ""
     suspect: str = ""
     closed_for: str = ""

@@ -10,11 +10,11 @@ from scheduler.model.risk import Risk, RiskCode
 NAMED_MAX = 5
 
 
-async def check_drain(context: RequestContext, names: Sequence[str], *, moves_volumes: bool = False) -> None:
-    """Check the risk that draining these nodes together takes a service down."""
+async def check_drain(context: RequestContext, names: Sequence[str], *, moves_volumes: bool = False) -> list[str]:
+    """Check the risk that draining these nodes together takes a service down, and return such services."""
     services = context.services
     if not services.jobs.machine.version.allows(host_work.SINCE):
-        return
+        return []
     running = [name for name in dict.fromkeys(names) if services.hosts.status(name).is_running]
     if stopped := await host_work.stopped_services(services.peers, running, moves_volumes=moves_volumes):
         danger = (
@@ -23,3 +23,4 @@ async def check_drain(context: RequestContext, names: Sequence[str], *, moves_vo
         )
         remedy = "Add capacity first." if moves_volumes else "Add capacity, or move their volumes with --move-volumes."
         context.check_risks(Risk(RiskCode.IN_USE, danger, remedy))
+    return stopped

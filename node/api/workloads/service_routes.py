@@ -11,6 +11,7 @@ from typing import Any
 
 import msgspec
 import trio
+from starlette.responses import Response
 
 from fofoca.routes import API
 from node.api.framework.forward import at_controller, forward_to_each
@@ -28,6 +29,7 @@ from node.api.schema.service_definition import definition
 from node.base.errors import InvalidValue
 from node.images.reference import join_stack
 from node.images.tag_lookup import TagLookup
+from node.operations.service_status import describe
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
@@ -48,6 +50,7 @@ from scheduler.model.service import (
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.system_container import root_volume_name
 from scheduler.model.used_options import require_version
+from scheduler.services.monitoring import is_paused
 from scheduler.services.projects import project_of
 from scheduler.services.requests import replicas_after_deployment
 from scheduler.services.shared_volumes import shared_volume_risks
@@ -124,7 +127,7 @@ async def documents(context: RequestContext, views: Sequence[ServiceView], owner
             for service in msgspec.json.decode(response.body, type=list[ServiceDocument]):
                 key = service_key(service.owner, service.name)
                 if service.keeper == node and key in by_key:
-                    by_key[key] = service
+                    by_key[key] = _described(service)
     return list(by_key.values())
 
 
@@ -153,7 +156,11 @@ async def show(context: RequestContext) -> Any:
             view = await services.wait(key, revision, wait_s)
             return document(context, _mark_suspect_nodes(context, view))
 
-    return await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
+    response = await at_controller(context, key, handle_locally, wait_s, local_fallback=True)
+    may_be_from_0_10 = isinstance(response, Response) and not context.services.jobs.machine.version.allows(11)
+    if may_be_from_0_10 and response.status_code == 200:
+        return _described(msgspec.json.decode(response.body, type=ServiceDocument))
+    return response
 
 
 @route("GET /v1/services/{name}/versions", OF_USER)
@@ -394,7 +401,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     service_fields = {
         name: getattr(service, name) for name in ("name", "owner", "version", "replicas", "at_once", "keeper")
     }
-    return to_document(
+    facts = to_document(
         ServiceDocument,
         view,
         **service_fields,
@@ -406,6 +413,7 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         volumes=stored_spec.files.personal_volumes,
         project=stored_spec.project,
         versions=[version.number for version in service.versions],
+        previous_version=service.previous,
         failed_version=service.failed or None,
         failed_reason=service.why,
         stopped_replicas=service.stopped_replicas or msgspec.UNSET,
@@ -416,6 +424,14 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         instances=[_instance(context, instance) for instance in view.instances],
         warnings=warnings or msgspec.UNSET,
     )
+    return _described(facts, is_paused=is_paused(service))
+
+
+def _described(service: ServiceDocument, *, is_paused: bool = False) -> ServiceDocument:
+    """Add the words for a service's state, unless its controller has. A controller of release 0.10 does not."""
+    if service.status:
+        return service
+    return msgspec.structs.replace(service, **describe(msgspec.to_builtins(service), is_paused=is_paused))
 
 
 def _monitoring(service: Service) -> str | msgspec.UnsetType:

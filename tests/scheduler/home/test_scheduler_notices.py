@@ -98,7 +98,7 @@ def test_drain_emits_task_moved_and_node_failure_emits_task_lost(told: RecordedN
     cluster.world.hosts[first].request(Drain(None, 0.0, "root"), lambda _: None)
     cluster.run(30.0)
     assert notice_kinds(job, told)[3:] == ["task.moved", "task.placed", "task.started"]
-    drained = next(notice for _, notice in told if notice.kind == "node.drained")
+    drained = next(notice for _, notice in told if notice.kind == "node.draining")
     assert (drained.node, drained.by) == (first, "root")
     cluster.world.hosts[cluster.agent("n2").job(job).tasks[0].node].lose_power()
     cluster.run(60.0)

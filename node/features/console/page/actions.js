@@ -11,14 +11,14 @@ const MIB = 1 << 20;
  * Request confirmation, send the request, and show the result. Resolve to the response, or to null if nothing changed.
  *
  * `action` has the members that `confirm` takes, `path`, and optionally `method` and `body(values of the fields)`.
- * `path` can also be a function of those values.
+ * `path` can also be a function of those values. `accepts(values)` returns the codes of the risks that the dialog has shown.
  */
 export async function perform(context, action) {
   const values = await confirm(action);
   if (!values) return null;
   try {
     const path = typeof action.path === 'function' ? action.path(values) : action.path;
-    const response = await sendWithConsent(context, { ...action, path }, action.body?.(values), ['ask']);
+    const response = await sendWithConsent(context, { ...action, path }, action.body?.(values), ['ask', ...action.accepts?.(values) ?? []]);
     if (!response) return null;
     context.showStatus([`${action.yes}: request accepted.`, ...(response.warnings ?? [])].join(' Warning: '));
     return response;

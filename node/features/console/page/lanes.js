@@ -86,10 +86,12 @@ class Axis {
   }
 }
 
+const stateOf = (bar) => (bar.is_lost ? 'lost' : bar.state);
+
 function describe(bar, axis) {
   const subject = [bar.job ? `Job ${bar.job}` : 'Several jobs', bar.name, bar.owner && `(${bar.owner})`].filter(Boolean).join(' ');
   const end = bar.end_unix_s === null ? 'without a time limit' : `to ${axis.text(bar.end_unix_s)}`;
-  return `${subject}: ${plural(bar.tasks, 'task')} ${bar.state}, from ${axis.text(bar.start_unix_s)} ${end}, ${percent(bar.share)} of ${bar.node}`;
+  return `${subject}: ${plural(bar.tasks, 'task')} ${stateOf(bar)}, from ${axis.text(bar.start_unix_s)} ${end}, ${percent(bar.share)} of ${bar.node}`;
 }
 
 /** Return whether a bar would be too narrow to see. It is enlarged, and drawn above its neighbours. */
@@ -114,7 +116,7 @@ function drawBar({ bar, parts }, { axis, colours, height }, pixelsPerShare) {
     ];
   });
   const action = bar.job ? { 'data-act': 'openJob', 'data-job': bar.job } : { 'data-act': 'listJobs', 'data-node': bar.node };
-  return h('svg:g', { class: `is-${bar.state} ${colours.classOf(bar)}`, ...action }, h('svg:title', {}, describe(bar, axis)), shapes);
+  return h('svg:g', { class: `is-${stateOf(bar)} ${colours.classOf(bar)}`, ...action }, h('svg:title', {}, describe(bar, axis)), shapes);
 }
 
 function drawReservation({ name, start_unix_s: startS, end_unix_s: endS }, { axis, height }) {
@@ -127,7 +129,7 @@ function drawReservation({ name, start_unix_s: startS, end_unix_s: endS }, { axi
 
 function drawLane(name, node, bars, style) {
   const stacked = stack(bars, style.axis.windowS / 60);
-  const layer = ({ bar }) => (bar.state === 'failed' ? 2 : Number(isBrief(bar, style.axis)));
+  const layer = ({ bar }) => (bar.state === 'failed' || bar.is_lost ? 2 : Number(isBrief(bar, style.axis)));
   stacked.sort((a, b) => layer(a) - layer(b));
   const peak = Math.max(1, ...stacked.map(({ parts }) => parts.at(-1)[1]));
   const state = node && condition(node);
@@ -148,7 +150,7 @@ export function lanes(timeline, nodes) {
   const nodesByName = new Map(nodes.map((node) => [node.name, node]));
   const barsByNode = new Map(timeline.nodes.map((name) => [name, []]));
   for (const bar of timeline.bars) barsByNode.get(bar.node).push(bar);
-  const states = { 'is-succeeded': 'finished', 'is-failed': 'failed', 'is-running': 'running', remaining: 'until the time limit', 'is-planned': 'planned' };
+  const states = { 'is-succeeded': 'finished', 'is-failed': 'failed', 'is-lost': 'lost', 'is-running': 'running', remaining: 'until the time limit', 'is-planned': 'planned' };
   return h('section', { class: `timeline${height < 24 ? ' dense' : ''}`, 'aria-label': 'Timeline' },
     h('div', { class: 'legends' },
       h('p', { class: 'legend' }, style.colours.legend),

@@ -4,7 +4,7 @@ import { bar } from './components.js';
 import { h } from './dom.js';
 import { bytes, cores, decimal, percent } from './format.js';
 
-export const CONDITIONS = { lost: 'unreachable', unfit: 'unhealthy', asleep: 'asleep', cordoned: 'cordoned', full: 'full', well: 'healthy' };
+export const CONDITIONS = { lost: 'stopped or unreachable', unfit: 'unhealthy', asleep: 'asleep', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', asleep: '☾', cordoned: '⊘' };
 const FULL = 0.95;
 const TILE_CHARACTERS = 4; // the length of a name that fits on a small tile
@@ -31,18 +31,12 @@ export function sleptHours(nodes) {
 export function condition(node) {
   if (isAsleep(node)) return 'asleep';
   if (node.state !== 'alive') return 'lost';
-  if (node.trouble) return 'unfit';
-  if (node.draining || !node.accepting) return 'cordoned';
+  if (node.condition === 'unhealthy') return 'unfit';
+  if (!node.accepting) return 'cordoned';
   return utilization(node, 'fuller') >= FULL ? 'full' : 'well';
 }
 
-export function statusText(node) {
-  if (isAsleep(node)) return node.state;
-  if (node.stand_in) return `${node.state}, its jobs failed over to ${node.stand_in}`;
-  if (node.draining) return `${node.state}, draining`;
-  if (node.trouble) return `${node.state}, unhealthy`;
-  return node.accepting || node.state !== 'alive' ? node.state : `${node.state}, cordoned`;
-}
+export const statusText = (node) => [node.state, node.condition].filter(Boolean).join(', ');
 
 /** Return the amount of a GPU type or custom resource in one of a node's `allocatable`, `committed` or `capacity`. */
 export const extraCount = (amounts, name) => (Object.hasOwn(amounts.extra ?? {}, name) ? amounts.extra[name] : 0);

@@ -1,6 +1,7 @@
-// The state and the actions of services and system containers.
+// The links and the actions of services and system containers.
 
 import { ownedPath, perform } from './actions.js';
+import { badge } from './components.js';
 import { h } from './dom.js';
 import { plural } from './format.js';
 import { link } from './url.js';
@@ -10,24 +11,11 @@ export const rootVolume = ({ name }) => `container.${name}`;
 
 export const isContainer = (service) => service.volumes?.includes(rootVolume(service)) ?? false;
 
-export const isUnhealthy = (service) => service.state === 'failed' || (service.state === 'degraded' && service.replicas > 0);
+export const isUnhealthy = ({ status }) => ['failed', 'failed, paused', 'down', 'unconfirmed', 'degraded'].includes(status);
+
+export const serviceBadge = ({ status }) => badge(status, status.split(',')[0]);
 
 export const serviceLink = ({ owner, name }) => link(`services/${encodeURIComponent(owner)}/${encodeURIComponent(name)}`);
-
-/** Return the state to display. The API reports `degraded` even if no instance is ready. */
-export function serviceState(service) {
-  if (!service.replicas && service.final_failure) return 'failed';
-  if (!service.replicas) return service.leaving || service.instances.length ? 'stopping' : 'stopped';
-  if (isContainer(service)) return service.ready ? 'running' : service.version ? 'starting' : 'failed';
-  if (service.state === 'degraded' && !service.ready && service.unconfirmed) return 'unconfirmed';
-  return service.state === 'degraded' && !service.ready ? 'down' : service.state;
-}
-
-/** Return the most important problem or activity of a service, or "". */
-export function serviceProblem(service) {
-  if (service.failed_version) return `The deployment of version ${service.failed_version} failed: ${service.failed_reason}`;
-  return service.instances.find((each) => each.reason)?.reason || service.doing || '';
-}
 
 /** Return the actions in the form that `listView` takes. */
 export function serviceActions(context) {
@@ -57,11 +45,11 @@ export function serviceActions(context) {
       run: (service) => send(service, 'restart', { question: `Restart ${service.name}?`, detail: 'All instances will be replaced in a rolling update.', yes: 'Restart' }),
     },
     rollback: {
-      label: 'Roll back', when: (service) => !isContainer(service) && others(service).length > 0,
+      label: 'Roll back', when: (service) => !isContainer(service) && service.version > 0 && others(service).length > 0,
       run: (service) => send(service, 'rollback', {
         question: `Roll back ${service.name}?`, detail: `The instances of version ${service.version} will be replaced in a rolling update.`, yes: 'Roll back',
-        fields: h('label', {}, 'Version', h('select', { name: 'version' }, h('option', { value: 0 }, 'the previous healthy version'),
-          others(service).map((number) => h('option', { value: number }, `version ${number}${number === service.failed_version ? ' (failed)' : ''}`)))),
+        fields: h('label', {}, 'Version', h('select', { name: 'version' }, others(service).map((number) => h('option', { value: number, selected: number === service.previous_version },
+          `version ${number}${{ [service.failed_version]: ' (failed)', [service.previous_version]: ' (previous healthy version)' }[number] ?? ''}`)))),
         body: ({ version }) => ({ version: Number(version) }),
       }),
     },

@@ -52,7 +52,7 @@ export function backups(context) {
     columns: ['volume', 'state', 'owner', 'every', 'keep', 'latest', 'repository', 'reason'],
     cells: (each) => [
       each.name, backupBadge(each.state), each.owner, each.every_s ? duration(each.every_s) : 'on request', each.keep,
-      time(each.latest?.unix_s), each.repository, reason(each.error),
+      time(each.latest?.unix_s), each.nodes.join(', ') || each.repository, reason(each.error || (isBehind(each) && each.note)),
     ],
     actions: {
       restore: {

@@ -1,13 +1,13 @@
 // The node page: status, resources, running tasks and recent events.
 
-import { perform } from '../actions.js';
 import { change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
 import { condition, isAsleep, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { gpuTable, gpuUsageText, hasGpus, loadGpus } from '../gpus.js';
+import { cordon, drain, nodeButtons, uncordon } from '../node_actions.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
-import { badge, button, definitions, events, missing, table, time, toHours, toJob, whyLink } from '../components.js';
+import { badge, definitions, events, missing, reason, table, time, toHours, toJob, toNode, whyLink } from '../components.js';
 import { taskLabel } from '../ranks.js';
 import { COLUMNS, amountOf, cells, resourcesOf } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
@@ -20,10 +20,10 @@ export function node(context, name) {
   let found = null;
   let held = null;
   let gpus = {};
+  let lost = [];
   let recentEvents = null;
   let requestedMs = 0;
   const past = {};
-  const at = (verb) => `/v1/nodes/${encodeURIComponent(name)}/${verb}`;
 
   function amounts() {
     const head = ['', ...COLUMNS, 'capacity'];
@@ -50,12 +50,6 @@ export function node(context, name) {
     });
   }
 
-  function buttons() {
-    return context.operator && found.state === 'alive' && h('p', { class: 'buttons' },
-      found.accepting && !found.draining ? button('cordon', 'Cordon') : button('uncordon', 'Uncordon'),
-      !found.draining && button('drain', 'Drain', { critical: true }));
-  }
-
   const labels = (builtIn) => h('p', { class: 'labels' }, Object.entries(found.labels).filter(([key]) => isBuiltInLabel(key) === builtIn).sort()
     .map(([key, value]) => h('code', {}, value ? `${key}=${value}` : key)));
 
@@ -63,6 +57,10 @@ export function node(context, name) {
   const taskRow = (task) => ({ key: `${task.job}.${task.index}.${task.attempt}`, cells: [
     toJob(task.job), taskLabel(task.index), task.name, task.owner, cores(task.cpu_milli), measured(task.used_cpu_milli, cores),
     bytes(task.memory_bytes), measured(task.used_memory_bytes, bytes), ...(gpus.gpus ? [gpuUsageText(task.gpu)] : []), time(task.started_unix_s), whyLink(task.job, false),
+  ] });
+
+  const lostRow = ({ job, ...task }) => ({ key: `${job.id}.${task.index}`, cells: [
+    toJob(job.id), taskLabel(task.index), job.name, badge(task.state), task.node !== name && toNode(task.node), task.state !== 'running' && reason(task.reason),
   ] });
 
   const loading = () => h('p', { class: 'note' }, 'Loading ...');
@@ -107,15 +105,15 @@ export function node(context, name) {
       h('h1', {}, `${name} `, badge(statusText(found), condition(found))),
       h('p', { class: 'note' }, `Node number ${found.number ?? '?'} at ${found.address || 'an unknown address'};`
         + (found.stand_in ? '' : ` ${plural(found.containers, 'container')}${isStale(found) ? ' at its last report' : ''};`)
-        + ` ${found.draining ? 'draining' : found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
+        + ` ${found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
       found.trouble && h('p', { class: 'bad' }, found.trouble),
       found.suspect && h('p', { class: 'bad' }, found.suspect),
       found.power?.error && h('p', { class: 'bad' }, found.power.error),
       found.state === 'asleep' && h('p', { class: 'card' }, 'This host is switched off. Wake it with ', h('code', {}, `fofoca node wake ${name}`), '.'),
-      isStale(found) && !isAsleep(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), 'This node is unreachable. ',
-        found.stand_in ? 'Only its capacity is known.' : 'The amounts below are from its last report.'),
+      isStale(found) && !isAsleep(found) && h('p', { class: 'card critical' }, h('b', {}, 'Stale figures. '), found.state === 'left' ? 'The agent of this node is stopped or is restarting. ' : 'This node does not respond. ',
+        found.stand_in ? ['Only its capacity is known. ', toNode(found.stand_in), ' manages the records of the jobs that were submitted through it.'] : 'The amounts below are from its last report.'),
       assignments(),
-      buttons(),
+      context.operator && nodeButtons(found),
       h('section', { class: `card${isStale(found) ? ' stale' : ''}`, 'aria-label': `Node ${name}` },
         amounts(),
         held && !isStale(found) && [packing(found, held), packingLegend()],
@@ -126,6 +124,8 @@ export function node(context, name) {
       !isStale(found) && h('p', {}, toHours('Hourly usage of tasks and sites', { node: name })),
       h('h2', {}, 'Tasks on this node'),
       held ? tasks() : loading(),
+      lost.length > 0 && h('section', { 'aria-label': 'Lost tasks' }, h('h2', {}, 'Where its tasks went'),
+        table('The tasks that were most recently lost here', ['#job', '#task', 'name', 'state now', 'node now', 'reason'], lost.map(lostRow))),
       h('h2', {}, 'Events'),
       recentEvents ? events(recentEvents) : loading(),
     ];
@@ -139,11 +139,14 @@ export function node(context, name) {
     return { tasks, unreachable: jobs.missing };
   }
 
-  const confirmAction = (question, detail, yes, verb) => perform(context, {
-    question, detail, yes, name: verb === 'drain' ? name : null,
-    fields: verb !== 'uncordon' && h('label', {}, 'Reason (optional)', h('input', { name: 'reason', autocomplete: 'off' })),
-    path: ({ reason }) => (reason ? `${at(verb)}?${new URLSearchParams({ reason })}` : at(verb)),
-  });
+  /** Return the tasks that were most recently lost on this node, as their jobs record them now. */
+  async function lostTasks(signal) {
+    const { data: losses } = await context.api.list(`/v1/events?node=${encodeURIComponent(name)}&kind=task.lost&limit=${TASKS_MAX}`, { signal });
+    const read = (id) => context.api.get(`/v1/jobs/${id}?tasks=${losses.filter(({ job }) => job === id).map((loss) => loss.tasks || 0)}&count=${TASKS_MAX}`, { signal })
+      .then(({ data: job }) => job.tasks.map((task) => ({ ...task, job })), () => [{ job: { id }, index: 0, state: 'unknown', reason: 'Its job could not be read.' }]);
+    return (await Promise.all([...new Set(losses.map(({ job }) => job))].map(read))).flat();
+  }
+
   return {
     title: name,
     same: `node ${name}`,
@@ -159,14 +162,15 @@ export function node(context, name) {
       if (!isStale(found)) await loadTrends(context.api, past, name, signal);
       if (!context.api.renew && Date.now() - requestedMs < REFRESH_MS) return;
       recentEvents = (await context.api.list(`/v1/events?node=${encodeURIComponent(name)}&limit=${EVENTS_MAX}`, { signal })).data;
+      lost = isStale(found) && !isAsleep(found) ? await lostTasks(signal) : [];
       requestedMs = Date.now();
     },
     draw,
     acts: {
       span(field) { change({ span: field.value }); context.reload(); },
-      cordon: () => confirmAction(`Cordon ${name}?`, 'The node will accept no new tasks. Running tasks continue.', 'Cordon', 'cordon'),
-      uncordon: () => confirmAction(`Uncordon ${name}?`, 'The node will accept tasks again. Any drain in progress is cancelled.', 'Uncordon', 'uncordon'),
-      drain: () => confirmAction(`Drain ${name}?`, 'The node will accept no new tasks. Its services move to other nodes, and its batch tasks can finish.', 'Drain', 'drain'),
+      cordon: () => cordon(context, found),
+      uncordon: () => uncordon(context, found),
+      drain: () => drain(context, found),
     },
   };
 }

@@ -2,9 +2,12 @@
 
 import { ownedPath, perform } from '../actions.js';
 import { h } from '../dom.js';
-import { badge, reason, time, toNode } from '../components.js';
+import { badge, reason, table, time, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
-import { isUnhealthy, serviceLink } from '../service_actions.js';
+import { isUnhealthy, serviceBadge, serviceLink } from '../service_actions.js';
+import { plural } from '../format.js';
+
+const CHANGE_EVENTS = '/v1/events?kind=node.draining,node.drained,node.uncordoned,service.changed,service.healthy,service.failed&limit=50';
 
 const total = (project, field) => project.services.reduce((sum, service) => sum + service[field], 0);
 
@@ -21,7 +24,7 @@ export function projects(context) {
     unhealthy: (each) => each.services.some(isUnhealthy),
     columns: ['project', 'owner', '#version', 'ready', 'services'],
     cells: (each) => [
-      each.name, each.owner, each.version ?? '', `${total(each, 'ready')} of ${total(each, 'replicas')}`,
+      each.name, each.owner, each.version ?? '', `${total(each, 'serving')} of ${total(each, 'replicas')}`,
       h('span', { class: 'buttons' }, each.services.map((service) => h('a', { href: serviceLink(service) }, service.name))),
     ],
     actions: {
@@ -36,12 +39,32 @@ export function projects(context) {
   });
 }
 
+/** Draw the drains and releases. Nodes and service controllers perform them, so they are not stored as operations. */
+function drainsAndReleases({ nodes, services, events }) {
+  const toService = (owner, name) => h('a', { href: serviceLink({ owner, name }) }, `${owner}/${name}`);
+  const unfinished = [
+    ...nodes.filter((node) => node.condition === 'draining').map((node) => ({ key: node.name, cells: [
+      ['drain of ', toNode(node.name)], badge(node.condition, 'cordoned'), reason(node.trouble || `${plural(node.containers, 'task')} left`),
+    ] })),
+    ...services.filter((service) => service.state === 'updating' && service.replicas).map((service) => ({ key: ownedKey(service), cells: [
+      [`release ${service.version} of `, toService(service.owner, service.name)], serviceBadge(service), reason(`${service.readiness}. ${service.reason}`),
+    ] })),
+  ];
+  const past = events.toReversed().map((event) => ({ key: event.id, cells: [
+    time(event.unix_s), event.service ? toService(event.owner, event.service) : toNode(event.node), event.by, reason(event.text),
+  ] }));
+  return h('section', { 'aria-label': 'Drains and releases', 'data-key': 'changes' }, h('h2', {}, 'Drains and releases'),
+    unfinished.length ? table('In progress', ['change', 'state', 'details'], unfinished) : h('p', { class: 'note' }, 'None is in progress.'),
+    past.length > 0 && [h('h2', {}, 'Recent events'), table(plural(past.length, 'event'), ['time', 'node or service', 'by', 'event'], past)]);
+}
+
 export function operations(context) {
-  return listView(context, {
+  let changes = null;
+  const view = listView(context, {
     title: 'Operations',
     noun: 'operation',
-    about: 'Deployments, snapshots, moves and drains. The cluster completes or undoes each one. The newest is first.',
-    empty: [],
+    about: 'Changes of projects and containers, restores, and drains that move volumes. The cluster completes or undoes each one. The newest is first.',
+    empty: 'Other drains and releases are listed below.',
     async fetch(signal) {
       const { data, missing } = await context.api.get('/v1/operations', { signal });
       return { data: data.toReversed(), missing };
@@ -62,4 +85,13 @@ export function operations(context) {
       },
     },
   });
+  return {
+    ...view,
+    async load(signal) {
+      const read = async (path) => (await context.api.list(path, { signal })).data;
+      const [nodes, services, events] = await Promise.all([context.nodes(signal), read('/v1/services'), read(CHANGE_EVENTS), view.load(signal)]);
+      changes = { nodes, services, events };
+    },
+    draw: () => [view.draw(), changes && drainsAndReleases(changes)],
+  };
 }

@@ -9,9 +9,6 @@ import { listView, ownedKey } from '../list_view.js';
 
 const RUNS_SHOWN = 3;
 
-/** Return why a schedule is unhealthy, or "". */
-export const scheduleProblem = ({ doing, runs }) => doing || (['failed', 'lost'].includes(runs.at(-1)?.state) ? `last run ${runs.at(-1).state}` : '');
-
 function recentRun(run) {
   const title = [timestamp(run.unix_s), run.reason].filter(Boolean).join(': ');
   return run.job ? h('a', { href: link(`jobs/${run.job}`), title }, badge(run.state)) : h('span', { title }, badge(run.state));
@@ -27,7 +24,7 @@ export function schedules(context) {
     empty: ['See ', h('code', {}, 'fofoca schedule --help'), ' to create one.'],
     fetch: (signal) => context.api.get('/v1/schedules', { signal }),
     key: ownedKey,
-    unhealthy: scheduleProblem,
+    unhealthy: ({ doing, runs }) => doing || ['failed', 'lost'].includes(runs.at(-1)?.state),
     columns: ['schedule', 'owner', 'when', 'next run', 'recent runs', 'reason'],
     cells: (each) => [
       [each.name, h('small', { class: 'runs' }, shellQuoted(each.command))], each.owner, [h('code', {}, each.every), h('small', { class: 'runs' }, each.timezone)],

@@ -4,7 +4,7 @@ import { ownedPath } from '../actions.js';
 import { h } from '../dom.js';
 import { plural } from '../format.js';
 import { badge, button, command, definitions, failureCard, reason, table, toJob, toNode } from '../components.js';
-import { isContainer, isUnhealthy, serviceActions, serviceProblem, serviceState } from '../service_actions.js';
+import { isContainer, isUnhealthy, serviceActions, serviceBadge } from '../service_actions.js';
 import { LogTail } from './log_tail.js';
 
 const INSTANCES_MAX = 500;
@@ -12,6 +12,7 @@ const INSTANCES_MAX = 500;
 export function service(context, owner, name) {
   const actions = Object.entries(context.mayChange ? serviceActions(context) : {});
   let data = null;
+  let container = null; // a system container has states of its own
   let failure = null;
   let shownJob = null; // the instance whose output is shown
   let tail = null;
@@ -26,12 +27,11 @@ export function service(context, owner, name) {
     if (data === null) return [back, h('p', { class: 'note' }, 'Loading ...')];
     if (data === undefined) return [back, h('h1', {}, name), h('p', {}, 'Service not found.')];
     queueMicrotask(() => tail?.paint());
-    const readiness = data.replicas ? `${data.ready} of ${plural(data.replicas, 'instance')} ready` : serviceState(data);
     return [
       back,
-      h('h1', {}, `${data.name} `, badge(serviceState(data))),
-      h('p', { class: 'note' }, `${data.version ? `Version ${data.version}` : 'No healthy version yet'}, ${readiness}, owner ${data.owner}`),
-      serviceProblem(data) && h('section', { class: `card${isUnhealthy(data) ? ' critical' : ''}`, 'aria-label': 'Status', 'data-key': 'status' }, h('p', {}, serviceProblem(data))),
+      h('h1', {}, `${data.name} `, container ? badge(container.state) : serviceBadge(data)),
+      h('p', { class: 'note' }, [data.version ? `Version ${data.version}` : 'No healthy version yet', data.readiness, `owner ${data.owner}`].filter(Boolean).join(', ')),
+      data.reason && h('section', { class: `card${isUnhealthy(data) ? ' critical' : ''}`, 'aria-label': 'Status', 'data-key': 'status' }, h('p', {}, data.reason)),
       failureCard(failure),
       h('p', { class: 'buttons', 'data-key': 'actions' }, actions.filter(([, { when }]) => when(data)).map(([act, { label, critical }]) => button(act, label, { critical }))),
       h('h2', {}, 'Instances'),
@@ -66,7 +66,10 @@ export function service(context, owner, name) {
     title: name,
     async load(signal) {
       try {
-        ({ data } = await context.api.get(ownedPath('services', { owner, name }), { signal }));
+        const read = async (kind) => (await context.api.get(ownedPath(kind, { owner, name }), { signal })).data;
+        const found = await read('services');
+        container = isContainer(found) ? await read('containers') : null;
+        data = found;
       } catch (error) {
         if (error.status !== 404) throw error;
         data = undefined;

@@ -5,7 +5,7 @@ import { h } from '../dom.js';
 import { bytes } from '../format.js';
 import { badge, reason, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
-import { isContainer, isUnhealthy, serviceLink, serviceProblem, serviceState } from '../service_actions.js';
+import { isContainer, isUnhealthy, serviceBadge, serviceLink } from '../service_actions.js';
 
 const toService = (service) => h('a', { href: serviceLink(service) }, service.name);
 
@@ -22,10 +22,10 @@ export function services(context) {
     },
     key: ownedKey,
     unhealthy: isUnhealthy,
-    columns: ['service', 'state', 'ready', '#version', 'owner', 'image', 'published', 'reason'],
+    columns: ['service', 'state', 'instances', '#version', 'owner', 'image', 'published', 'reason'],
     cells: (service) => [
-      toService(service), badge(serviceState(service)), service.replicas ? `${service.ready} of ${service.replicas}` : '', service.version || '', service.owner,
-      service.image, service.publish.join(' '), reason(serviceProblem(service)),
+      toService(service), serviceBadge(service), service.readiness, service.version || '', service.owner,
+      service.image, service.publish.join(' '), reason(service.reason),
     ],
   });
 }

@@ -14,7 +14,7 @@ function state(volume) {
   if (volume.unreachable) return badge('node unreachable', 'lost');
   if (volume.missing) return badge('missing', 'failed');
   if (volume.used_by.length) return badge('in use', 'running');
-  return badge(volume.name.startsWith('container.') ? 'container stopped' : 'unused');
+  return badge(/^container\.[^.]+$/.test(volume.name) ? 'container stopped' : 'unused');
 }
 
 const users = ({ used_by: tasks, job_names: names = {} }) => h('span', { class: 'buttons' },

@@ -1,0 +1,134 @@
+"""The API decides the words for the states of nodes and services, and the commands print them."""
+
+from typing import Any
+
+from tests.simulation.cluster import HostSpec
+from tests.simulation.commands.shell import Shell, with_shell
+from tests.waiting import eventually
+
+HOST = HostSpec(config={"files": {"own_volumes_bytes": 1 << 30}})
+SMALL = "--image", "busybox", "--cpu", "10m"
+NEVER_READY = "--health-tcp", 80, "--health-start", "1h", "--", "unhealthy"
+
+
+def service(shell: Shell, name: str = "web") -> dict[str, Any]:
+    return shell.ok("service", "show", name, "--json").json
+
+
+def condition(shell: Shell, name: str) -> str:
+    shell.advance(5)
+    return shell.ok("node", "show", name, "--json").json["condition"]
+
+
+def drain_events(shell: Shell) -> list[str]:
+    shell.advance(5)
+    return [event["kind"] for event in shell.api().list_events(kind="node.draining,node.drained").json()]
+
+
+@with_shell
+def test_paused_release_has_its_own_cause(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    shell.ok("service", "deploy", "web", *SMALL, "--", "serve")
+    shell.advance(40)
+    assert shell("service", "deploy", "web", "--", "exit", 3).code == 1
+    assert "version 2 failed: exit code 3" in shell.ok("service", "ls").out
+    assert shell("service", "deploy", "web", "--failure-action", "pause", "--", "exit", 4).code == 1
+    shell.advance(15)
+    for node in ("n1", "n2"):
+        row = shell.at(node).ok("service", "ls").out
+        assert ("failed, paused" in row, "version 3 failed: exit code 4" in row) == (True, True), row
+        (problem,) = (each for each in shell.at(node).api().list_cluster_problems().json() if "service" in each["kind"])
+        assert (problem["kind"], "exit code 4" in problem["cause"]) == ("service-degraded", True)
+    assert service(shell)["previous_version"] == 1
+
+
+@with_shell
+def test_old_instances_count_as_ready_during_an_update(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    shell.ok("service", "deploy", "web", *SMALL, "--replicas", 3, "--", "serve")
+    assert service(shell)["readiness"] == "3 of 3 instances ready"
+    shell.ok("service", "deploy", "web", "--detach", *NEVER_READY)
+    shell.advance(5)
+    assert "updating, 3 of 3 instances ready, 0 updated" in shell.ok("service", "show", "web").out
+    assert " 3/3 " in shell.ok("service", "ls").out
+    assert (service(shell)["ready"], service(shell)["state"]) == (0, "updating")
+
+
+@with_shell
+def test_cordon_keeps_the_instance_of_a_global_service_until_an_update(shell: Shell) -> None:
+    def instances() -> dict[str, int]:
+        shell.advance(30)
+        assert service(shell)["status"] == "healthy"
+        return {instance["node"]: instance["job"] for instance in service(shell)["instances"]}
+
+    shell.start_cluster([HOST] * 3)
+    shell.ok("service", "deploy", "web", *SMALL, "--global", "--", "serve")
+    before = instances()
+    shell.ok("node", "cordon", "n2", "n3")
+    assert (instances(), len(before)) == (before, 3)
+    shell.ok("node", "drain", "n3")
+    assert instances() == {node: before[node] for node in ("n1", "n2")}
+    shell.ok("service", "deploy", "web", "--env", "V=2")
+    assert list(instances()) == ["n1"]
+    shell.ok("node", "uncordon", "n2", "n3")
+    assert sorted(instances()) == ["n1", "n2", "n3"]
+
+
+@with_shell
+def test_node_is_drained_when_its_last_task_has_left(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    job = shell.submit("--constraint", "node=n2", "--", "sleep", 1000)
+    shell.wait_for_task(job, "running")
+    shell.ok("node", "drain", "n2")
+    shell.advance(5)
+    shell.cluster.hosts["n2"].crash()
+    shell.start_hosts("n2")
+    assert (condition(shell, "n2"), drain_events(shell)) == ("draining", ["node.draining"])
+    shell.finish(job)
+    assert (condition(shell, "n2"), drain_events(shell)) == ("drained", ["node.draining", "node.drained"])
+    assert "drained" in shell.ok("node", "ls").out
+    shell.cluster.hosts["n2"].crash()
+    shell.start_hosts("n2")
+    assert drain_events(shell) == ["node.draining", "node.drained"]
+
+
+@with_shell
+def test_drain_plan_reports_the_effects_without_causing_them(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 2)
+    shell.ok("volume", "create", "data", "--node", "n2")
+    shell.ok("volume", "create", "other", "--node", "n1")
+    shell.ok("service", "deploy", "web", *SMALL, "--volume", "data:/data", "--", "serve")
+    owner = service(shell)["owner"]
+    for moves, stopped in ((False, [f"{owner}/web"]), (True, [])):
+        body = {"nodes": ["n2"], "move_volumes": moves}
+        plan = shell.api().request("POST", "/v1/drain-plans", body, headers={"x-fofoca-consent": "in-use"}).json()
+        assert plan == {"stopped_services": stopped, "volumes": [f"{owner}'s volume data"]}
+    assert condition(shell, "n2") == ""
+
+
+@with_shell
+def test_failed_host_shows_its_cordon_and_its_lost_tasks(shell: Shell) -> None:
+    shell.start_cluster([HOST] * 3, ha=True)
+    cancelled, lost = (shell.submit("--constraint", "node=n3", "--", "sleep", 1000) for _ in range(2))
+    shell.wait_for_task(lost, "running")
+    shell.advance(20)
+    shell.ok("job", "cancel", cancelled)
+    shell.advance(20)
+    shell.cluster.hosts["n3"].power_cut()
+    eventually("it is taken over", lambda: shell.ok("node", "show", "n3", "--json").json["stand_in"], 200)
+    shell.wait_for_task(lost, "pending")
+    bars = shell.api().get_timeline().json()["bars"]
+    assert {bar["job"]: bar["is_lost"] for bar in bars} == {cancelled: False, lost: True}
+    for verb, expected in (("uncordon", ""), ("cordon", "cordoned"), ("uncordon", "")):
+        shell.ok("node", verb, "n3")
+        assert condition(shell, "n3") == expected
+
+
+@with_shell
+def test_failed_run_of_a_schedule_has_a_reason(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    shell.ok("schedule", "create", "--every", "0 0 1 1 *", "--name", "report", *SMALL, "--", "exit", 3)
+    shell.ok("schedule", "run", "report")
+    shell.advance(70)
+    assert "exit code 3" in shell.ok("schedule", "ls").out
+    assert "exit code 3" in shell.ok("cluster").out
