@@ -13,7 +13,7 @@ from fofoca_cli.sim.progress import check_writable
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.compare_sides import load_sides
 lazy from node.base.notation.host_lists import compress_hosts
-lazy from sim.planning.compare import ClusterComparison
+lazy from sim.planning.compare import ClusterComparison, Replay
 lazy from sim.planning.compare_report import Advice, Table
 lazy from sim.planning.ratio_advice import advise_ratios, choose_ratios
 lazy from sim.replay.overcommit import NO_OVERCOMMIT, Ratios
@@ -91,7 +91,7 @@ def overcommit(
         "validation": plain.validation.document(),
     }
     shown = {**remarks, best: "best for all nodes together"} if pools[1:] else remarks
-    table = Table("CPU", COLUMNS, [[*_cells(pair, row), shown[pair]] for pair, row in rows.items()])
+    table = Table("CPU", COLUMNS, [[*_cells(pair, trial.after), shown[pair]] for pair, trial in trials.items()])
     advice = Advice(trials[best], "Should this site overcommit?", verdict, [verdict.text], [table], document)
     present(advice, findings, as_json, report)
 
@@ -115,7 +115,8 @@ def _row(ratios: Ratios, trial: ClusterComparison, remark: str) -> dict[str, Any
     return {**ratios._asdict(), **figures, "remark": remark, "lost_work": trial.lost._asdict()}
 
 
-def _cells(ratios: Ratios, row: dict[str, Any]) -> list[str]:
-    counts = row["slowed"], row["overruns"], row["evictions"], row["lost_core_s"] / 3600, row["rejected"]
-    times = map(format_wait, (row["mean_turnaround_s"], row["mean_wait_s"]))
+def _cells(ratios: Ratios, replay: Replay) -> list[str]:
+    costs = replay.costs
+    counts = costs.slowed, costs.overruns, costs.evictions, costs.lost_core_s / 3600, costs.rejected
+    times = map(format_wait, (costs.mean_turnaround_s, replay.mean_wait_s))
     return [*str(ratios).split(":"), *times, *(f"{count:.0f}" for count in counts)]

@@ -12,7 +12,7 @@ from fofoca_cli.output import bar, print_json
 from fofoca_cli.progress import progress_line
 from fofoca_cli.sim.agents_policy import print_validation
 from fofoca_cli.sim.changes import Changes, change_options, describe_changes, parse_growth, parse_nodes, parse_share
-from fofoca_cli.sim.cluster_files import LIVE, cluster_options
+from fofoca_cli.sim.cluster_files import LIVE, ClusterFiles, cluster_options
 from fofoca_cli.sim.inputs import findings_document, format_findings, mapping_option, print_findings, strict_option
 from fofoca_cli.sim.period import period_options
 from fofoca_cli.sim.progress import check_writable, open_result
@@ -104,7 +104,9 @@ def plan(
     seed: int,
     down: int,
     changes: Changes,
-    **sources: Any,
+    trace: str | None,
+    files: ClusterFiles,
+    **reading: Any,
 ) -> None:
     """Find the cheapest nodes to add so that waits meet the targets, or the best use of a budget.
 
@@ -117,7 +119,7 @@ def plan(
         --node-type cpu:cpu=64,memory=256G,price=9000 --node-type gpu:cpu=32,memory=512G,gpus=4,price=60000
     """
     no_goal = CommandError("There is nothing to plan for. Add --target, such as --target 'p95_wait<2h', or --budget.")
-    if not target_texts and budget is None and sources["trace"]:
+    if not target_texts and budget is None and trace:
         raise no_goal
     check_writable("--report", report)
     offers = list(map(parse_offer, type_texts))
@@ -142,11 +144,11 @@ def plan(
     )
     rate = None if failures is None else parse_rate(failures)
     is_offline = bool(
-        sources["files"].cluster not in (None, LIVE) and (down or changes)
+        files.cluster not in (None, LIVE) and (down or changes)
     )  # A snapshot alone can answer these options.
     needs_trend = service_growth == RECORDED or (service_growth is None and not is_offline)
     needs_history = bool(target_texts) or budget is not None or needs_trend
-    inputs = read_inputs(**sources, needs_history=needs_history, changes=changes, offers=offers)
+    inputs = read_inputs(trace, files, **reading, needs_history=needs_history, changes=changes, offers=offers)
     scenario, name, findings, *_ = inputs
     if not target_texts and budget is None and len(scenario.source.workload):
         raise no_goal

@@ -199,16 +199,7 @@ def _batch(
             )
         future.note_omissions(source.bad)
         futures[name, size, ratio] = future
-    largest = futures[names[0], max(sizes), ""]
-    note_ignored_requests(largest, "--cluster", source.bad)
-    note_unused_nodes(largest, findings[-1])
-    if largest.policy == AGENTS:
-        record_rejected_jobs(largest.queue(), source, source.bad)
-    print_findings(*findings, rows="jobs")
-    if min(sizes) < max(source.workload.needs):
-        raise CommandError(
-            f"{min(sizes)} processors are too few. The largest job requests {max(source.workload.needs)}."
-        )
+    _note_requests(futures[names[0], max(sizes), ""], findings, min(sizes))
     validation = validate_recorded_cluster(scenarios[names[0]])
     doubts = [doubt for scenario in scenarios.values() for doubt in ignored_demand(scenario)]
 
@@ -219,13 +210,7 @@ def _batch(
             )
             for ratio in ("", run.get("overcommit", ""))
         )
-        schedule = future.replay()
-        figures: dict[str, Any] = batch_figures(future, schedule)
-        if ratios:
-            objections = ratio_objections(compare_once(past, future, after=schedule)) if future.overcommits else []
-            figures = {"physical_utilisation": figures["utilisation"], **figures}
-            figures["objection"] = " ".join(objection.reason for objection in objections)
-        return {**figures, "node_count": future.cluster.node_count} if future.cluster else figures
+        return _figures(past, future, has_ratios=bool(ratios))
 
     axes: dict[str, Sequence[Any]] = {
         "trace": [Path(trace).name],
@@ -243,6 +228,28 @@ def _batch(
     return _Grid(
         axes, work, metrics, Verdict(doubts[:1] or validation_doubts(validation)), findings, validation.document()
     )
+
+
+def _note_requests(largest: Scenario, findings: Sequence[Findings], processors_min: int) -> None:
+    """Print the requests that even the largest cluster omits. Raises CommandError if the smallest is too small."""
+    source = largest.source
+    note_ignored_requests(largest, "--cluster", source.bad)
+    note_unused_nodes(largest, findings[-1])
+    if largest.policy == AGENTS:
+        record_rejected_jobs(largest.queue(), source, source.bad)
+    print_findings(*findings, rows="jobs")
+    if processors_min < (needed := max(source.workload.needs)):
+        raise CommandError(f"{processors_min} processors are too few. The largest job requests {needed}.")
+
+
+def _figures(plain: Scenario, future: Scenario, *, has_ratios: bool) -> Mapping[str, Any]:
+    schedule = future.replay()
+    figures = batch_figures(future, schedule) | ({"node_count": future.cluster.node_count} if future.cluster else {})
+    if not has_ratios:
+        return figures
+    objections = ratio_objections(compare_once(plain, future, after=schedule)) if future.overcommits else []
+    reasons = " ".join(objection.reason for objection in objections)
+    return {"physical_utilisation": figures["utilisation"], **figures, "objection": reasons}
 
 
 def _pods(

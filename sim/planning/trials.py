@@ -4,7 +4,6 @@ from collections.abc import Sequence
 
 from sim.planning.resample import resample_jobs, resample_visits
 from sim.planning.scenario import Scenario
-from sim.purchase.request import METRICS, parse_wait_target
 from sim.replay.jobs import Schedule
 from sim.replay.nodes import NodeSpec
 from sim.replay.overcommit import NO_OVERCOMMIT, Ratios, overcommit
@@ -18,7 +17,7 @@ NODE_FIGURES = (
     "pods", "refused", "allocated", "peak_allocated", "cpu_allocated", "memory_allocated", "gpu_allocated",
     "nodes_used",
 )  # fmt: skip
-WORST = {name: f"worst_{name}" for name in METRICS}
+WORST = {name: f"worst_{name}" for name in BATCH_FIGURES if name.endswith("_wait_s")}
 """The name of each statistic of waits in the partition or GPU model where it is highest."""
 
 
@@ -42,10 +41,11 @@ def batch_figures(scenario: Scenario, schedule: Schedule) -> dict[str, float]:
 
 
 def worst_waits(schedule: Schedule) -> dict[str, float]:
-    work = schedule.workload
-    waits_s = {job: at_s - work.submit_s[job] for job, at_s in enumerate(schedule.starts_s) if at_s is not None}
-    groups = [[waits_s[job] for job in jobs if job in waits_s] for jobs in (waits_s, *groups_of(work).values())]
-    return {worst: max(map(parse_wait_target(f"{name}<1").statistic, groups)) for name, worst in WORST.items()}
+    summaries = [summarise(schedule)]
+    for jobs in groups_of(schedule.workload).values():
+        starts_s = [schedule.starts_s[job] for job in jobs]
+        summaries.append(summarise(schedule._replace(workload=schedule.workload.select(jobs), starts_s=starts_s)))
+    return {worst: max(getattr(summary, name) for summary in summaries) for name, worst in WORST.items()}
 
 
 def node_figures(
