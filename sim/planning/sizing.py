@@ -6,7 +6,7 @@ guarantee this (Graham's anomalies, 1969), so a few larger sizes are checked too
 becomes harder to meet as nodes are added. The search ignores such targets, and they are checked on its result.
 """
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from functools import cache
 from typing import NamedTuple
 
@@ -48,10 +48,12 @@ def size(
     confidence: float,
     start: int,
     tell: Callable[[Trial], object] = lambda trial: None,
+    unfit: Collection[int] = (),
 ) -> Sizing:
     """Find the fewest or cheapest nodes that meet the targets, starting the search at `start` nodes of each type.
 
-    `tell` is called with each completed trial. Raises BadValue if no size meets the targets.
+    `tell` is called with each completed trial. `unfit` has the indexes of the types that are tried only in mixes.
+    Raises BadValue if no size meets the targets.
     """
     if not 0 < confidence <= 1:
         raise BadValue("confidence", confidence, "The value must be greater than 0 and at most 1.")
@@ -61,7 +63,7 @@ def size(
 
     @cache
     def runs_of(fleet: Fleet) -> Sequence[Figures]:
-        runs = judge(fleet) or ()
+        runs = () if any(fleet[kind] == sum(fleet) for kind in unfit) else judge(fleet) or ()
         trials[fleet] = Trial(fleet, _share_met(runs, targets), runs[0] if runs else {})
         tell(trials[fleet])
         return runs
