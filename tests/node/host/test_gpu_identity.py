@@ -17,7 +17,14 @@ from node.host.cgroups import device_memory
 from node.host.device_watch import DeviceWatch
 from node.host.devices import gpu_facts
 from node.host.devices.cdi import Device, read_kinds
-from node.host.devices.device_instances import DevicesUnavailable, Instances, amounts, describe_instances, usable
+from node.host.devices.device_instances import (
+    DevicesUnavailable,
+    Instances,
+    amounts,
+    describe_instances,
+    usable,
+    with_earlier_facts,
+)
 from node.host.devices.device_pool import DevicePool
 from node.host.devices.nvidia_driver import DriverView, Gpu
 from scheduler.model.resources import Resources
@@ -301,3 +308,8 @@ async def test_amd_gpu_is_shared_only_with_a_limit(host: Host, monkeypatch: pyte
     spec = await start_on(grants, "part", gpu.id, part_bytes=1 << 30)
     updated = await Limiter(LimitPolicy(), None, frozenset(), None).add(spec, Limits())
     assert updated.limits.groups.device_memory == ((region, 1 << 30),) * has_dmem
+
+
+def test_amd_gpu_that_never_had_a_size_is_not_lost(host: Host) -> None:
+    described = host.read(f"{host.device('renderD128')}+{host.device('kfd')}")
+    assert len(usable(with_earlier_facts(described, described))["gpu"]) == 1

@@ -226,3 +226,11 @@ def test_slow_driver_is_started_rarely_while_the_gpus_are_free(shell: Shell, gpu
     assert states(shell) == ["free", "free"]
     shell.advance(100)
     assert states(shell) == ["withdrawn", "free"]
+
+
+@with_shell
+def test_gpu_cordon_needs_cluster_version_11(shell: Shell, gpus: Gpus, monkeypatch: pytest.MonkeyPatch) -> None:
+    shell.start_cluster([gpus.host])
+    monkeypatch.setattr(shell.cluster.hosts["n1"].parts.driver.machine.version, "_number", 10)
+    assert "needs cluster version 11" in shell.run("fofoca node cordon n1 --gpu 0").err
+    assert states(shell) == ["free", "free"]
