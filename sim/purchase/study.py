@@ -50,7 +50,8 @@ class Study:
     """The replays of one request. Creating it runs the search, whose results are `trial`, `choice` and `doubts`.
 
     `recorded` has the jobs that ran, and `today` also those that never started. `proposed` is `today` after
-    the changes other than the purchase. Raises BadValue for an invalid request.
+    the changes other than the purchase. `omissions` are the doubts that no model of waiting resolves. Raises BadValue
+    for an invalid request.
     """
 
     def __init__(
@@ -75,9 +76,8 @@ class Study:
         self.future = future_of(self.proposed, request, request.months)
         self.expansion, self.warnings = useful_offers(self.proposed, self.future, request.offers)
         self.request = request._replace(offers=self.expansion.offers)
-        groups = groups_of(work)
         targets = request.targets or [parse_wait_target("p95_wait<=0s")]
-        self.metrics = [metric for target in targets for metric in target.with_implied(groups)]
+        self.metrics = [metric for target in targets for metric in target.with_implied(groups_of(work))]
         self.has_goal = bool(request.targets) or not len(work)
         self.nothing = (0,) * len(self.expansion.offers)
         self.effort = max(1, len(work) if self.today.policy == AGENTS else len(work) // POOL_SPEEDUP)
@@ -94,11 +94,10 @@ class Study:
         )
         self.method = self.evidence.method(request.model)
         ample = ample_cluster(self.proposed, self.expansion)
-        self.doubts = list(self.evidence.doubts)
-        self.doubts += doubts.unserved_doubts(self.recorded, self.today, self.metrics)
-        both = ample_cluster(self.today, self.expansion), ample
-        self.omissions = doubts.demand_doubts(self.recorded, both, self.metrics)
-        """The doubts that no model of waiting resolves."""
+        self.doubts = [*self.evidence.doubts, *doubts.unserved_doubts(self.recorded, self.today, self.metrics)]
+        self.omissions = doubts.demand_doubts(
+            self.recorded, [ample_cluster(self.today, self.expansion), ample], self.metrics
+        )
         stranded = None
         if request.retire and len(work):
             stranded = doubts.retirement_doubt(ample, ample_cluster(self.future.scenario, self.expansion))
