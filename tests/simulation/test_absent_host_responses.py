@@ -1,7 +1,8 @@
-"""Every GET route responds as before, or names the host, after a host has gone to sleep or has failed."""
+"""Every GET route responds as before, or names a host that is asleep, has failed, or has a stopped agent."""
 
 import hashlib
 import re
+from itertools import product
 
 import pytest
 
@@ -50,7 +51,8 @@ def fill(shell) -> dict[str, str]:
     follower = there.submit("--image", IMAGE, "--dependency", f"afterok:{job}", "--", "write", "hello")
     there.ok("volume", "create", "thing", "--node", HOST)
     there.ok("token", "create", "ana")
-    site = {"backend": "b:u:thing:1", "user": "thing", "application": "demo"}
+    # All sites of a user have the same controller, so several users are needed for a site on HOST.
+    sites = [{"backend": f"b:u:u{number}:1", "user": f"u{number}", "application": "demo"} for number in range(12)]
     project = {"services": [{"name": "web", "definition": SMALL | {"replicas": 0}}]}
     for method, path, options in (
         ("PUT", "images/thing", {"content": image_archive(b"thing")}),
@@ -59,14 +61,15 @@ def fill(shell) -> dict[str, str]:
         ("PUT", "schedules/thing", {"json": SMALL | {"every": "year"}}),
         ("PUT", "secrets/thing", {"json": {"content": "eA=="}}),
         ("PUT", "projects/thing", {"json": project}),
-        ("POST", "sites?asleep=1", {"json": site}),
+        *(("POST", "sites?asleep=1", {"json": site}) for site in sites),
         ("POST", "cluster/invitations", {"json": {}}),
     ):
         response = request(shell, method, f"/v1/{path}", HOST, **options)
         assert response.is_success, (path, response.text)
     shell.ok("wait", follower)
     shell.advance(30)
-    return {"id": str(job), "digest": DIGEST, "key": site["backend"], "kind": "power"}
+    key = next(site["key"] for site in request(shell, "GET", "/v1/sites").json() if site["keeper"] == HOST)
+    return {"id": str(job), "digest": DIGEST, "key": key, "kind": "power"}
 
 
 def read_all(shell, values):
@@ -101,9 +104,15 @@ def unexplained_changes(path, before, after):
     notes = [after.headers.get(f"x-fofoca-{name}", "") for name in ("missing", "asleep", "history")]
     if after.is_error or path in HOST_STATUS_PATHS:
         notes.append(after.text)
+    if path == "/v1/cluster/problems":  # The host's own problems end when it sleeps.
+        notes.append(before.text)
     if any(HOST in note for note in notes):
         return {}
-    return {leaf: values for leaf, values in changes.items() if values != (None, HOST) and not is_capacity(path, leaf)}
+    return {
+        leaf: (old, new)
+        for leaf, (old, new) in changes.items()
+        if not (HOST in str(new) and HOST not in str(old)) and not is_capacity(path, leaf)
+    }
 
 
 def is_same(old, new):
@@ -114,11 +123,13 @@ def is_capacity(path, leaf):
     """Return whether a value describes the capacity that is available now, which the host's absence must change."""
     return (path, leaf.split("/")[1:2]) in (
         ("/v1/overview", ["partitions"]),
+        ("/v1/capacity", ["total"]),
+        ("/v1/capacity", ["partitions"]),
         (f"/v1/nodes/{HOST}/snapshot", ["report"]),
     )
 
 
-@pytest.mark.parametrize(("absence", "ha"), [("sleep", True), ("failure", True), ("failure", False)])
+@pytest.mark.parametrize(("absence", "ha"), [("sleep", True), *product(("failure", "stop", "crash"), (True, False))])
 @with_shell
 def test_each_response_is_equal_or_names_the_host(shell, absence, ha):
     shell.start_cluster([HostSpec(config=CONFIG | {"files": {"own_volumes_bytes": 1 << 30}})] * 4, ha=ha)
@@ -129,12 +140,14 @@ def test_each_response_is_equal_or_names_the_host(shell, absence, ha):
     if absence == "sleep":
         shell.ok("node", "sleep", HOST, "--wait")
     else:
-        shell.cluster.hosts[HOST].power_cut()
-    shell.advance(30)
+        host = shell.cluster.hosts[HOST]
+        {"failure": host.power_cut, "stop": host.stop, "crash": host.crash}[absence]()
+    shell.advance(30 if absence in ("sleep", "failure") else 8)
     after = read_all(shell, values)
 
     changes = {path: unexplained_changes(path, before[path], after[path]) for path in before}
-    assert {path: changed for path, changed in changes.items() if changed and path not in UNSTABLE_PATHS} == {}
+    changes = {path: changed for path, changed in changes.items() if changed and path not in UNSTABLE_PATHS}
+    assert not changes, "\n".join(f"{path}: {list(changed.items())[:3]}" for path, changed in changes.items())
     assert sum(response.is_success for response in before.values()) >= 60
     for command in ("user history", "file ls", "image ls", "events"):
         assert HOST in shell.ok(*command.split()).err, command

@@ -75,10 +75,11 @@ async def show(context: RequestContext) -> list[UsageDocument]:
     if context.forwarded:
         return rows
     rows += await collect_from_all(context, UsageDocument)
-    states = context.services.homes.states()
-    responded = states.keys() - context.missing
-    context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
     if not by_job:
+        # Other nodes store the daily totals of a node that has left, but not the usage of its jobs.
+        states = context.services.homes.states()
+        responded = states.keys() - context.missing
+        context.missing = [name for name in context.missing if states.get(name, "left") != "left"]
         rows += await _rows_by_day(context, partial(machine.usage_without, responded), first_day, last_day)
         _note_expired_days(context, first_day)
     else:

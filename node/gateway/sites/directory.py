@@ -159,13 +159,14 @@ class SiteDirectory:
     async def list_sites(
         self, owner: str, call_nodes: CallNodes[list[SiteView]] = call_all
     ) -> tuple[list[SiteView], list[str]]:
-        """Return a user's sites sorted by key, and the nodes that did not respond.
+        """Return a user's sites sorted by key, and the nodes that are unreachable or did not respond.
 
         An empty `owner` selects all users.
         """
+        absent = self._homes_except(*self._controllers())
         responses, unresponsive = await self._call_all(calls.LIST, owner, call_nodes=call_nodes)
         views = {view.key: view for response in responses.values() for view in response}
-        return [views[key] for key in sorted(views)], unresponsive
+        return [views[key] for key in sorted(views)], sorted(unresponsive + absent)
 
     async def show(self, key: str) -> SiteView:
         """Return a site's current state from its controller. Raises UnknownSite."""
