@@ -29,6 +29,12 @@ HEADER_DURING_LONG_LOAD = """import('./freshness.js').then(async ({ Freshness })
   fresh.show();
   return fresh.element.textContent;
 })"""
+LINK_WITHOUT_FORWARDING = """import('./other_nodes.js').then(({ OtherNodes }) => {
+  const others = new OtherNodes(document.createElement('p'));
+  others.remember([1, 2].map((n) => ({ name: `n${n}`, state: 'alive', address: `127.0.0.${n}:8642` })), 'n1');
+  others.offer();
+  return others.element.querySelector('a').href;
+})"""
 SCREENSHOT_DIR = os.environ.get("FOFOCA_TEST_PICTURES", "")
 """An optional directory in which the tests save screenshots for manual review."""
 
@@ -397,7 +403,8 @@ def test_hanging_node_and_age_of_data_are_shown() -> None:
         cluster.responses.silent.set()
         browser.until_text("no response for ", "#fresh")
         browser.until_text("The node is not responding. The data was last updated at ", "#status")
-        assert browser.run("document.querySelector('#elsewhere a').href") == "http://10.78.0.2:8642/console/#/cluster"
+        assert "fofoca lab console n2" in browser.text("#elsewhere")  # The browser uses a forwarded port.
+        assert browser.run(LINK_WITHOUT_FORWARDING) == "http://127.0.0.2:8642/console/#/cluster"
         cluster.responses.silent.clear()
         browser.until_text("as of ", "#fresh")
         browser.until("document.getElementById('status').innerText === ''")

@@ -3,11 +3,20 @@
 import { h } from './dom.js';
 
 const CODES = /\x1b(?:\[([0-9;?]*)([@-~])|\][^\x07\x1b]*(?:\x07|\x1b\\)?|[@-Z\\^_])/g;
+const ERASES = /\x1b\[[02]?K/;
+
+/** Return a text without its escape codes. */
+export const plain = (text) => text.replace(CODES, '');
+
+/** Apply carriage returns as a terminal does: the text after one overwrites the start of its line. */
+export function overwritten(text) {
+  const overlay = (old, next) => (!next ? old : ERASES.test(next) ? next : next + plain(old).slice(plain(next).length));
+  return text.includes('\r') ? text.split('\n').map((line) => line.split('\r').reduce(overlay)).join('\n') : text;
+}
 
 /** Return a list of plain strings and styled spans. */
 export function coloured(text) {
-  // If carriage returns overwrite a line, as in a progress bar, show only its last version.
-  const clean = text.includes('\r') ? text.replace(/\r+\n/g, '\n').replace(/[^\n]*\r/g, '') : text;
+  const clean = overwritten(text);
   if (!clean.includes('\x1b')) return [clean];
   const parts = [];
   let style = { colour: '', bold: false };

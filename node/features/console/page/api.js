@@ -1,5 +1,7 @@
 // The client for the node's HTTP API. The token is sent only in a header, so it never appears in a URL, history or log.
 
+import { AbsentHosts } from './absent_hosts.js';
+
 const TIMEOUT_MS = 20_000;
 
 /** The time of the node's latest response to any request. */
@@ -17,18 +19,17 @@ export class ApiError extends Error {
 export class Api {
   constructor(token) {
     this.token = token;
+    this.absent = new AbsentHosts();
     this.renew = true; // whether `list` requests current data from every node
     this.ageS = 0; // the age of the oldest stored data that `list` has received since this was reset
   }
 
-  /** Return the response's JSON, and the names of the nodes whose data is missing from it. */
+  /** Return the response's JSON, and record whose data is missing from it. */
   async get(path, { signal } = {}) {
     const response = await this.request('GET', path, { signal });
-    const missing = (response.headers.get('x-fofoca-missing') ?? '').split(',').filter(Boolean);
-    const asleep = (response.headers.get('x-fofoca-asleep') ?? '').split(',').filter(Boolean);
-    const historyNote = response.headers.get('x-fofoca-history') ?? '';
+    this.absent.record(path, response.headers);
     const isTruncated = response.headers.has('x-fofoca-truncated');
-    return { data: await response.json(), missing, asleep, historyNote, isTruncated, ageS: Number(response.headers.get('x-fofoca-age')) };
+    return { data: await response.json(), isTruncated, ageS: Number(response.headers.get('x-fofoca-age')) };
   }
 
   /** Get a list that merges the data of all nodes. In a large cluster, the node calls only some of them each time. */
@@ -45,6 +46,8 @@ export class Api {
 
   /** Send a request and return the response. Throws ApiError unless the request succeeds. */
   async request(method, path, { signal, body, consent, timeoutMs = TIMEOUT_MS } = {}) {
+    // fetch() would reject such a header with the same error as for a network failure.
+    if (/[^ -~]/.test(this.token ?? '')) throw new ApiError(401, 'The token contains an invalid character, such as a typographic quote. Copy only the token.');
     const signals = [AbortSignal.timeout(timeoutMs), ...(signal ? [signal] : [])];
     const headers = this.token ? { authorization: `Bearer ${this.token}` } : {};
     if (body) headers['content-type'] = 'application/json';

@@ -94,19 +94,9 @@ export function events(found) {
   ] })));
 }
 
-/** Show a warning if any nodes did not respond. */
-export function missing(names, what) {
-  if (!names.length) return null;
-  return h('p', { class: 'note bad' }, `No response from ${names.join(', ')}: ${what}.`);
-}
-
-/** State what a response about jobs omits. `incomplete` explains a response whose field `complete` is false. */
+/** Show the notice `incomplete` if the field `complete` of a response about jobs is false. */
 export function gaps(response, incomplete = 'The archive is still being indexed, so older jobs may be missing.') {
-  return [
-    missing(response.missing, 'jobs submitted through these nodes may be missing'),
-    response.historyNote && h('p', { class: 'note' }, response.historyNote),
-    response.data.complete === false && h('p', { class: 'notice' }, incomplete),
-  ];
+  return response.data.complete === false && h('p', { class: 'notice' }, incomplete);
 }
 
 /** Show a text on one line, shortened if necessary, with a tooltip. */

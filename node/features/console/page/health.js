@@ -3,7 +3,6 @@
 import { link } from './url.js';
 import { h } from './dom.js';
 import { counted, plural, WAIT_LABELS } from './format.js';
-import { missing } from './components.js';
 import { minuteBefore } from './filters.js';
 import { condition } from './nodes.js';
 
@@ -43,7 +42,6 @@ export async function loadHealth(api, health, signal) {
     try {
       const response = await (/^\/v1\/(overview|search|events)/.test(path) ? api.list(path, { signal }) : api.get(path, { signal }));
       health[name] = response.data;
-      if (name === 'overview') health.missing = response.missing;
     } catch (error) {
       if (signal.aborted || error.status === 401) throw error;
       health.errors.push(`${name}: ${error.message}`);
@@ -125,6 +123,5 @@ export function healthSummary(nodes, health) {
     problemList(problems),
     h('div', { class: 'findings' }, found.map(({ kind, count, title, detail, href }) =>
       h('a', { class: `finding ${kind}`, href, 'data-key': title }, h('b', {}, counted(count)), h('span', {}, title), h('small', {}, detail)))),
-    missing(health.missing ?? [], 'jobs submitted through these nodes may not be counted'),
     health.errors?.length > 0 && h('p', { class: 'note bad' }, `Failed to load ${health.errors.join('; ')}.`));
 }

@@ -3,7 +3,7 @@
 import { param, change, currentLink } from './url.js';
 import { h } from './dom.js';
 import { plural } from './format.js';
-import { button, filterField, missing, more, table } from './components.js';
+import { button, filterField, more, table } from './components.js';
 
 const SHOWN_STEP = 200;
 
@@ -11,7 +11,7 @@ const SHOWN_STEP = 200;
  * Return a view. `list` has these members:
  *   title, noun   the page title, and the name of one item
  *   about, empty  a description of the page, and the hint for an empty list
- *   fetch(signal) resolves to `{ data, missing }`
+ *   fetch(signal) resolves to `{ data }`
  *   key(item)     a unique string, which the filter also searches
  *   columns, cells(item)
  *   unhealthy(item)  optional: selects the items for `?is=unhealthy`
@@ -37,8 +37,6 @@ export function listView(context, list) {
     return [
       h('h1', {}, list.title),
       h('p', { class: 'note' }, list.about),
-      missing(response.missing, `the list of ${list.noun}s may be incomplete`),
-      response.asleep?.length > 0 && h('p', { class: 'note' }, `Data on sleeping hosts is not included: ${response.asleep.join(', ')}.`),
       h('div', { class: 'controls' }, filterField(param('filter'), 'Filter'),
         onlyUnhealthy && h('a', { href: currentLink({ is: '' }) }, `Showing unhealthy ${list.noun}s: show all`)),
       found.length > 0

@@ -5,9 +5,7 @@
 //   load(signal)  fetches data from the API
 //   draw()        returns the elements to display
 //   acts          event handlers, by the name in `data-act`
-//   events        optional: the filter for GET /v1/events that selects the events that trigger a reload
-//   everyMs       optional: the polling interval when no event stream is connected
-//   live          optional: if true, the view is polled even while the event stream is connected
+//   everyMs       optional: the polling interval
 //   same          optional: the scroll position is preserved between views with the same value
 //   stop()        optional: called when the view is closed
 //
@@ -35,7 +33,6 @@ let api = new Api(sessionStorage.getItem(TOKEN));
 let me = null;
 let view = null;
 let refresh = null;
-let nodeCount = 0;
 let cache = new Map();
 let errorShown = false;
 let hasData = false; // whether the current view has been drawn since its first loading message
@@ -121,8 +118,6 @@ const context = {
   async nodes(signal) {
     const { data } = await api.get('/v1/nodes', { signal });
     otherNodes.remember(data, me?.node);
-    nodeCount = data.length;
-    refresh?.setNodeCount(nodeCount);
     return data;
   },
   /** Open another view and show a message there. */
@@ -149,6 +144,7 @@ function show(next, name = '') {
   view?.stop?.();
   const again = view?.same !== undefined && view.same === next.same;
   view = next;
+  api.absent.forget(Infinity);
   document.title = `${next.title} - Fofoca`;
   drawFrame(name);
   if (!again) window.scrollTo(0, 0);
@@ -156,7 +152,6 @@ function show(next, name = '') {
   hasData = false;
   fresh.begin();
   if (next.load) refresh = new Refresh(api, next, { fresh, loaded: onLoaded, failed });
-  if (nodeCount) refresh?.setNodeCount(nodeCount);
 }
 
 function drawFrame(current) {
@@ -173,7 +168,7 @@ function drawFrame(current) {
 
 function redraw() {
   hasData = true;
-  render(main, view.draw());
+  render(main, api.absent.draw(), view.draw());
 }
 
 function onLoaded() {
@@ -188,9 +183,8 @@ function failed(error, retryMs) {
     showLogin(error.message);
     return;
   }
-  const refused = REFUSED.includes(error.status);
-  if (refused) fresh.onRefusal();
-  if (refused && !hasData) {
+  if (REFUSED.includes(error.status) || (error.status && !hasData)) fresh.onRefusal();
+  if (error.status && !hasData) {
     render(main, [h('h1', {}, view.title), h('p', { role: 'alert' }, error.message)]);
     return;
   }
@@ -202,6 +196,8 @@ function failed(error, retryMs) {
 function showLogin(reason) {
   dismissDialog();
   clearSession();
+  showStatus('');
+  otherNodes.hide();
   show(login(context, reason));
 }
 

@@ -117,7 +117,6 @@ export function cluster(context) {
   return {
     title: 'Cluster',
     same: 'cluster',
-    events: '',
     async load(signal) {
       const data = await context.nodes(signal);
       state.nodes = data.sort((a, b) => a.name.localeCompare(b.name, 'en', { numeric: true }));

@@ -3,7 +3,7 @@
 import { h } from '../dom.js';
 import { bytes, counted, plural, timestamp } from '../format.js';
 import { HEIGHT, axisMaximum, chart } from '../chart.js';
-import { choice, missing, table } from '../components.js';
+import { choice, table } from '../components.js';
 import { change, param } from '../url.js';
 
 const HOUR_S = 3600;
@@ -14,8 +14,8 @@ const SUBJECTS = ['site', 'user', 'node'];
 const lengthS = (hour) => Math.min(HOUR_S, Math.max(1, Date.now() / 1000 - hour.unix_s));
 const MEASURES = {
   'CPU seconds': { of: (hour) => hour.cpu_ms / 1000, format: (value) => value.toLocaleString('en', { maximumFractionDigits: 1 }) },
-  'Mean memory': { of: (hour) => Math.round(hour.memory_kib_s * 1024 / lengthS(hour)), format: bytes, base: 1024 },
-  'Peak memory': { of: (hour) => hour.memory_peak_bytes, format: bytes, base: 1024 },
+  'Mean memory of all containers': { of: (hour) => Math.round(hour.memory_kib_s * 1024 / lengthS(hour)), format: bytes, base: 1024 },
+  'Peak memory of one container': { of: (hour) => hour.memory_peak_bytes, format: bytes, base: 1024 },
   Requests: { of: (hour) => hour.requests, format: counted },
   Received: { of: (hour) => hour.received_bytes, format: bytes, base: 1024 },
   Sent: { of: (hour) => hour.sent_bytes, format: bytes, base: 1024 },
@@ -24,7 +24,6 @@ const MEASURES = {
 
 export function hours(context) {
   let rows = null;
-  let unreachable = [];
   const period = () => (Object.hasOwn(PERIODS, param('hours')) ? param('hours') : '24');
   const subjects = () => SUBJECTS.filter((name) => param(name)).map((name) => [name, param(name)]);
 
@@ -45,7 +44,7 @@ export function hours(context) {
     everyMs: 60_000,
     async load(signal) {
       const query = new URLSearchParams([...subjects(), ['hours', period()]]);
-      ({ data: rows, missing: unreachable } = await context.api.list(`/v1/usage/hours?${query}`, { signal }));
+      ({ data: rows } = await context.api.list(`/v1/usage/hours?${query}`, { signal }));
     },
     draw() {
       const heading = h('h1', {}, ['Hourly usage', ...subjects().map((subject) => subject.join(' '))].join(', '));
@@ -53,7 +52,6 @@ export function hours(context) {
       const cells = (hour) => [timestamp(hour.unix_s), ...Object.values(MEASURES).map(({ of, format }) => format(of(hour)))];
       return [
         heading,
-        missing(unreachable, 'the usage on these nodes is not counted'),
         h('div', { class: 'controls' }, choice('Last', 'period', PERIODS, period())),
         rows.length === 0 ? h('p', { class: 'note' }, 'No usage recorded.') : [
           h('div', { class: 'graphs' }, Object.entries(MEASURES).map(graph)),

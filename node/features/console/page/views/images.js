@@ -2,13 +2,12 @@
 
 import { h } from '../dom.js';
 import { bytes, plural } from '../format.js';
-import { filterField, missing, more, table, time } from '../components.js';
+import { filterField, more, table, time } from '../components.js';
 
 const SHOWN_STEP = 200;
 
 export function images(context) {
   let found = [];
-  let unreachable = [];
   let loaded = false;
   let filter = '';
   let shown = SHOWN_STEP;
@@ -27,7 +26,7 @@ export function images(context) {
     title: 'Images',
     everyMs: 10_000,
     async load(signal) {
-      ({ data: found, missing: unreachable } = await context.api.list('/v1/images', { signal }));
+      ({ data: found } = await context.api.list('/v1/images', { signal }));
       loaded = true;
     },
     draw() {
@@ -35,7 +34,6 @@ export function images(context) {
       const rows = found.filter((image) => `${image.name}:${image.tag} ${image.digest} ${image.nodes.join(' ')}`.includes(filter));
       return [
         h('h1', {}, 'Images'),
-        missing(unreachable, 'images on these nodes are not shown'),
         h('div', { class: 'controls' }, filterField(filter, 'Filter')),
         rows.length > 0
           ? table(plural(rows.length, 'image'), ['name', '#size', 'nodes', '#in use', 'last used', 'command', 'digest'], rows.slice(0, shown).map(row))

@@ -202,8 +202,6 @@ export function job(context, id) {
   return {
     title: `Job ${id}`,
     same: `job ${id}`,
-    events: `job=${encodeURIComponent(id)}`,
-    get live() { return read?.state === 'running'; },
     load,
     draw,
     stop: () => tail.stop(),

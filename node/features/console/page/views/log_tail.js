@@ -1,15 +1,17 @@
-// Follows a task's output by long polling. The page keeps the most recent part, and can download the whole output.
+// Follows a task's output. The page reads all of it, and keeps its most recent lines, or those that match a search.
 
-import { coloured } from '../ansi.js';
+import { coloured, overwritten, plain } from '../ansi.js';
 import { saveFile } from '../actions.js';
 import { choice } from '../components.js';
 import { h, render } from '../dom.js';
+import { plural } from '../format.js';
+import { Poll } from '../poll.js';
 import { taskLabel } from '../ranks.js';
 
-const BUFFER_CHARACTERS = 256 * 1024;
-const CHUNK_BYTES = 256 * 1024;
-const WAIT_S = 20;
-const RETRY_MS = 3000;
+const KEPT_CHARACTERS = 256 * 1024;
+const CHUNK_BYTES = 1024 * 1024;
+const FOLLOW_MS = 1000;
+const TYPING_MS = 300;
 const SAVED_CHUNK_BYTES = 4 * 1024 * 1024;
 const SAVED_CHUNKS_MAX = 128;
 
@@ -20,6 +22,8 @@ function missing(gaps) {
     return `\n[${what} of ${gap.stream} missing: ${gap.why}]\n`;
   }).join('');
 }
+
+const matching = (lines, word) => lines.filter((line) => plain(line).toLowerCase().includes(word.toLowerCase()));
 
 export class LogTail {
   constructor(context, id) {
@@ -34,6 +38,10 @@ export class LogTail {
     this.state = '';
     this.wanted = '';
     this.reading = null;
+    this.kept = KEPT_CHARACTERS;
+    this.firstAttempt = 0; // the attempt with which the text begins, or 0 until it is known
+    this.isCut = false; // whether the text lacks its first lines
+    this.isFiltered = false; // whether the text lacks lines that did not match the search
   }
 
   /** Return the event handlers for `elements`. `current()` returns the view's LogTail. */
@@ -41,7 +49,8 @@ export class LogTail {
     return {
       stream: (field) => current().change({ stream: field.value }),
       follow: (field) => current().change({ follow: field.checked }),
-      wanted(field) { current().wanted = field.value; current().paint(); },
+      wanted: (field) => current().search(field.value),
+      earlier: () => current().showEarlier(),
       save: () => current().save(`job-${current().id}-task-${taskLabel(current().task).replace('/', '-')}.log`),
     };
   }
@@ -55,6 +64,7 @@ export class LogTail {
         h('label', {}, h('input', { type: 'checkbox', 'data-act': 'follow', 'data-on': 'change', checked: this.follow }), ' follow'),
         h('button', { 'data-act': 'save' }, 'Download'),
         h('span', { class: 'note', id: 'log-state', 'data-own': true })),
+      h('div', { id: 'log-earlier', 'data-own': true }),
       h('pre', { id: 'log', tabindex: 0, 'data-own': true, role: 'region', 'aria-label': 'Output' }),
     ];
   }
@@ -67,72 +77,109 @@ export class LogTail {
   }
 
   change(what) {
-    const restart = 'task' in what || 'attempt' in what || 'stream' in what || what.follow;
-    Object.assign(this, what);
-    if (restart) this.read();
+    const isOther = 'task' in what || 'attempt' in what || 'stream' in what;
+    Object.assign(this, what, isOther && { kept: KEPT_CHARACTERS, firstAttempt: 0 });
+    if (isOther || what.follow) this.read();
+  }
+
+  /** Show the lines that contain a text. If the page has discarded lines, it reads the output again. */
+  search(wanted) {
+    this.wanted = wanted;
+    if (this.isCut || this.isFiltered) {
+      this.stop();
+      this.state = 'reading';
+      this.typing = setTimeout(() => this.read(), TYPING_MS);
+    }
+    this.paint();
+  }
+
+  showEarlier() {
+    this.kept *= 4;
+    this.read();
   }
 
   stop() {
-    this.reading?.abort();
+    clearTimeout(this.typing);
+    this.reading?.stop();
   }
 
-  async read() {
+  /** Read the output from its beginning. */
+  read() {
     this.stop();
-    const reading = (this.reading = new AbortController());
     const decoder = new TextDecoder();
-    let text = '';
-    let at = { offset: '0', ...(this.attempt && { attempt: this.attempt }) };
-    let ended = false;
+    let at = { offset: '0', attempt: this.attempt || this.firstAttempt };
+    let isAtEnd = false;
+    let hasReachedEnd = false;
     let hasGaps = false;
-    this.show('', 'reading');
-    while (!ended && !reading.signal.aborted) {
-      try {
-        const response = await this.chunk(at, reading.signal);
-        const data = await response.arrayBuffer();
-        at = { offset: response.headers.get('x-next-offset') ?? at.offset, attempt: response.headers.get('x-attempt') ?? at.attempt };
-        ended = response.headers.get('x-ended') === '1';
-        const gaps = missing(response.headers.get('x-gaps'));
-        hasGaps ||= gaps !== '';
-        text += gaps;
-        text = (text + decoder.decode(data, { stream: true })).slice(-BUFFER_CHARACTERS);
-        if (data.byteLength || ended) this.show(text, ended ? (hasGaps ? 'incomplete' : 'complete') : 'following');
-        // All available output has been read, and following is off.
-        if (!this.follow && !data.byteLength) break;
-      } catch (error) {
-        if (reading.signal.aborted) return;
-        this.show(text, error.message);
-        await new Promise((resolve) => setTimeout(resolve, RETRY_MS));
-      }
-    }
-    if (!ended && !reading.signal.aborted) this.show(text, 'paused');
+    Object.assign(this, { text: '', isCut: false, isFiltered: false });
+    this.show('reading');
+    this.reading = new Poll(async (signal) => {
+      const { data, gaps, next, ended } = await this.chunk(at, CHUNK_BYTES, this.attempt, signal);
+      if (signal.aborted) return;
+      at = next;
+      this.firstAttempt ||= Number(at.attempt);
+      isAtEnd = !data.byteLength;
+      hasReachedEnd ||= isAtEnd;
+      hasGaps ||= gaps !== '';
+      this.append(gaps + decoder.decode(data, { stream: true }));
+      const isPaused = isAtEnd && !this.follow;
+      if (ended || isPaused) this.stop();
+      const state = ended ? (hasGaps ? 'incomplete' : 'complete') : isPaused ? 'paused' : hasReachedEnd ? 'following' : 'reading';
+      if (!isAtEnd || gaps || state !== this.state) this.show(state);
+    }, (error) => this.show(error.message), () => (isAtEnd ? FOLLOW_MS : 0));
+    this.reading.now();
   }
 
-  chunk(at, signal, { limit = CHUNK_BYTES, waitS = this.follow ? WAIT_S : 0, alone = this.attempt } = {}) {
-    const query = new URLSearchParams({ ...at, task: this.task, stream: this.stream, limit, wait_s: waitS, alone: alone ? 1 : 0 });
-    return this.context.api.request('GET', `${this.path}?${query}`, { signal, timeoutMs: (WAIT_S + 20) * 1000 });
+  /** Add output to the text. If the text becomes too long, discard the lines that do not match, and then the oldest. */
+  append(output) {
+    let text = this.text + output;
+    // Later output can still overwrite the last line, so its last carriage return remains.
+    const settled = Math.max(0, text.lastIndexOf('\n'), text.lastIndexOf('\r'));
+    text = overwritten(text.slice(0, settled)) + text.slice(settled);
+    if (text.length > this.kept && this.wanted) {
+      const lines = text.split('\n');
+      const unfinished = lines.pop();
+      text = [...matching(lines, this.wanted), unfinished].join('\n');
+      this.isFiltered = true;
+    }
+    if (text.length > this.kept) {
+      text = text.slice(-this.kept).replace(/^[^\n]*\n(?!$)/, '');
+      this.isCut = true;
+    }
+    this.text = text;
+  }
+
+  /** Request the output at a position. With `alone`, it does not continue with later attempts. */
+  async chunk({ offset, attempt }, limit, alone, signal) {
+    const query = new URLSearchParams({ offset, attempt, task: this.task, stream: this.stream, limit, alone: alone ? 1 : 0 });
+    const response = await this.context.api.request('GET', `${this.path}?${query}`, { signal });
+    const header = (name) => response.headers.get(name);
+    const next = { offset: header('x-next-offset') ?? offset, attempt: header('x-attempt') ?? attempt };
+    return { data: await response.arrayBuffer(), gaps: missing(header('x-gaps')), next, ended: header('x-ended') === '1' };
   }
 
   /** Download the selected attempt's output from the beginning, including the part that the page has discarded. */
   async save(name) {
     const chunks = [];
-    let at = { offset: '0', ...(this.attempt && { attempt: this.attempt }) };
+    let at = { offset: '0', attempt: this.attempt };
+    let whole = false;
     try {
-      for (let whole = false; !whole && chunks.length < SAVED_CHUNKS_MAX;) {
-        const response = await this.chunk(at, undefined, { limit: SAVED_CHUNK_BYTES, waitS: 0, alone: true });
-        const data = await response.arrayBuffer();
-        at = { offset: response.headers.get('x-next-offset') ?? at.offset, attempt: response.headers.get('x-attempt') ?? at.attempt };
-        whole = !data.byteLength || response.headers.get('x-ended') === '1';
-        chunks.push(missing(response.headers.get('x-gaps')), data);
+      while (!whole && chunks.length < SAVED_CHUNKS_MAX) {
+        const { data, gaps, next, ended } = await this.chunk(at, SAVED_CHUNK_BYTES, true);
+        at = next;
+        whole = !data.byteLength || ended;
+        chunks.push(new Blob([gaps, data]));
       }
     } catch (error) {
       this.context.showStatus(`The output could not be saved: ${error.message}`, true);
       return;
     }
+    if (!whole) this.context.showStatus(`The file has only the first part of the output. Run \`fofoca logs ${this.id}\` for all of it.`, true);
     saveFile(name, new Blob(chunks));
   }
 
-  show(text, state) {
-    Object.assign(this, { text, state });
+  show(state) {
+    this.state = state;
     this.paint();
   }
 
@@ -141,10 +188,10 @@ export class LogTail {
     const log = document.getElementById('log');
     if (!log) return;
     const atEnd = log.scrollHeight - log.scrollTop - log.clientHeight < 40;
-    const word = this.wanted.toLowerCase();
-    const lines = word ? this.text.split('\n').filter((line) => line.toLowerCase().includes(word)) : null;
+    const lines = this.wanted ? matching(overwritten(this.text).split('\n'), this.wanted) : null;
     render(log, coloured(lines ? lines.join('\n') : this.text));
-    render(document.getElementById('log-state'), lines ? `${this.state}; ${lines.length.toLocaleString('en')} lines` : this.state);
+    render(document.getElementById('log-state'), this.state, lines && `; ${this.isCut ? 'the last ' : ''}${plural(lines.length, 'matching line')}`);
+    render(document.getElementById('log-earlier'), this.isCut && h('p', {}, h('button', { 'data-act': 'earlier' }, `Show earlier ${lines ? 'matches' : 'output'}`)));
     if (atEnd) log.scrollTop = log.scrollHeight;
   }
 }

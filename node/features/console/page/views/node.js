@@ -7,7 +7,7 @@ import { condition, isAsleep, isBuiltInLabel, isStale, statusText } from '../nod
 import { gpuTable, gpuUsageText, hasGpus, loadGpus } from '../gpus.js';
 import { cordon, drain, nodeButtons, uncordon } from '../node_actions.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
-import { badge, definitions, events, missing, reason, table, time, toHours, toJob, toNode, whyLink } from '../components.js';
+import { badge, definitions, events, reason, table, time, toHours, toJob, toNode, whyLink } from '../components.js';
 import { taskLabel } from '../ranks.js';
 import { COLUMNS, amountOf, cells, resourcesOf } from '../resources.js';
 import { loadTrends, trends } from '../trends.js';
@@ -88,7 +88,6 @@ export function node(context, name) {
 
   function tasks() {
     return [
-      missing(held.unreachable ?? [], 'jobs submitted through these nodes are not shown'),
       held.tasks.length === 0 ? h('p', { class: 'note' }, isStale(found) ? 'No job lists a task on this node any more.' : 'No running tasks.')
         : held.tasks.length > TASKS_MAX ? jobTable()
         : table(plural(held.tasks.length, 'task'), ['#job', '#task', 'name', 'owner', '#CPU', '#CPU used', '#memory', '#memory used', ...(gpus.gpus ? ['GPU use'] : []), 'started', 'placement'],
@@ -136,7 +135,7 @@ export function node(context, name) {
     const jobs = await context.api.list('/v1/jobs?state=running&tasks=live&order=newest', { signal });
     const tasks = jobs.data.flatMap((job) => (job.listed ?? []).filter((task) => task.node === name && task.state === 'running').map((task) => (
       { ...task, job: job.id, name: job.name, owner: job.owner, cpu_milli: job.asked.cpu_milli ?? 0, memory_bytes: job.asked.memory_bytes ?? 0 })));
-    return { tasks, unreachable: jobs.missing };
+    return { tasks };
   }
 
   /** Return the tasks that were most recently lost on this node, as their jobs record them now. */
@@ -150,7 +149,6 @@ export function node(context, name) {
   return {
     title: name,
     same: `node ${name}`,
-    events: `node=${encodeURIComponent(name)}`,
     async load(signal) {
       const data = await context.nodes(signal);
       found = data.find((each) => each.name === name);

@@ -66,8 +66,8 @@ export function operations(context) {
     about: 'Changes of projects and containers, restores, and drains that move volumes. The cluster completes or undoes each one. The newest is first.',
     empty: 'Other drains and releases are listed below.',
     async fetch(signal) {
-      const { data, missing } = await context.api.get('/v1/operations', { signal });
-      return { data: data.toReversed(), missing };
+      const { data } = await context.api.get('/v1/operations', { signal });
+      return { data: data.toReversed() };
     },
     key: (each) => each.id,
     columns: ['operation', 'state', 'owner', 'node', 'started', 'step', 'details'],

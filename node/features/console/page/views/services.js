@@ -16,9 +16,9 @@ export function services(context) {
     about: 'Unhealthy services are listed first. Open a service to scale it, restart it or roll it back.',
     empty: ['Create one with ', h('code', {}, 'fofoca service deploy'), '.'],
     async fetch(signal) {
-      const { data, missing } = await context.api.get('/v1/services', { signal });
+      const { data } = await context.api.get('/v1/services', { signal });
       const listed = data.filter((each) => !isContainer(each));
-      return { data: listed.sort((a, b) => isUnhealthy(b) - isUnhealthy(a)), missing };
+      return { data: listed.sort((a, b) => isUnhealthy(b) - isUnhealthy(a)) };
     },
     key: ownedKey,
     unhealthy: isUnhealthy,

@@ -3,7 +3,8 @@
 import { h } from '../dom.js';
 import { bytes, duration, percent, plural } from '../format.js';
 import { HEIGHT, axisMaximum, chart } from '../chart.js';
-import { bar, choice, filterField, missing, more, table, toHours } from '../components.js';
+import { bar, choice, filterField, more, table, toHours } from '../components.js';
+import { change, param } from '../url.js';
 
 const SHOWN_STEP = 200;
 const DAY_MS = 86_400_000;
@@ -12,13 +13,12 @@ const COUNTERS = ['attempts', 'succeeded', 'run_ms', 'core_ms', 'memory_mib_s', 
 
 export function usage(context) {
   let rows = [];
-  let unreachable = [];
   let shares = { quotas: [] };
   let isTruncated = false;
   let loaded = false;
-  let filter = '';
-  let by = 'day';
-  let days = '30';
+  let filter = param('filter');
+  let by = param('by') === 'job' ? 'job' : 'day';
+  let days = Object.hasOwn(RANGES, param('days')) ? param('days') : '30';
   let shown = SHOWN_STEP;
 
   const hours = (ms) => (ms / 3_600_000).toFixed(2);
@@ -66,7 +66,7 @@ export function usage(context) {
     async load(signal) {
       const first = new Date(Date.now() - (Number(days) - 1) * DAY_MS).toISOString().slice(0, 10);
       const query = by === 'job' ? 'by=job' : `first=${first}`;
-      ({ data: rows, missing: unreachable, isTruncated } = await context.api.list(`/v1/usage?${query}`, { signal }));
+      ({ data: rows, isTruncated } = await context.api.list(`/v1/usage?${query}`, { signal }));
       shares = await context.api.get('/v1/shares', { signal }).then(({ data }) => data, (error) => ({ error: error.message }));
       loaded = true;
     },
@@ -87,7 +87,6 @@ export function usage(context) {
         h('section', { 'aria-label': 'Limits' }, h('h2', {}, 'Limits'), limits()),
         h('h2', {}, 'Recorded usage'),
         h('p', {}, toHours('Measured usage by hour', {})),
-        missing(unreachable, 'jobs submitted through these nodes are not counted'),
         isTruncated && h('p', { class: 'notice' }, 'Only the newest jobs are listed and filtered. Group by day to see totals.'),
         h('div', { class: 'controls' },
           choice('Group by', 'by', { day: 'day, account and user', job: 'job' }, by),
@@ -99,9 +98,9 @@ export function usage(context) {
       ];
     },
     acts: {
-      by(field) { by = field.value; loaded = false; context.redraw(); context.reload(); },
-      days(field) { days = field.value; context.reload(); },
-      filter(field) { filter = field.value; context.redraw(); },
+      by(field) { by = field.value; change({ by }); loaded = false; context.redraw(); context.reload(); },
+      days(field) { days = field.value; change({ days }); context.reload(); },
+      filter(field) { filter = field.value; change({ filter }); context.redraw(); },
       more() { shown += SHOWN_STEP; context.redraw(); },
     },
   };

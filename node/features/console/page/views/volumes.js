@@ -11,6 +11,7 @@ import { backupBadge } from './applications.js';
 const USERS_SHOWN = 3;
 
 function state(volume) {
+  if (volume.asleep) return badge('asleep');
   if (volume.unreachable) return badge('node unreachable', 'lost');
   if (volume.missing) return badge('missing', 'failed');
   if (volume.used_by.length) return badge('in use', 'running');
