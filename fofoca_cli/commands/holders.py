@@ -77,7 +77,7 @@ def _holdings(job: JobSummaryDocument) -> Iterator[Holding]:
                 cpu_milli=share["cpu_milli"],
                 memory_bytes=share["memory_bytes"],
                 gpus=share.get("extra", {}).get("gpu", 0),
-                gpu_parts=int("gpu" in request and "gpu" not in share.get("extra", {})),
+                gpu_parts=int("gpu" in job["asked"] and "gpu" not in share.get("extra", {})),
                 until_unix_s=limit_s and task["started_unix_s"] + task["frozen_s"] + limit_s,
             )
 

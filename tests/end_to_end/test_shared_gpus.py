@@ -21,6 +21,12 @@ TASK = "trap 'exit 1' USR1; echo /dev/nvidia[0-9] $CUDA_VISIBLE_DEVICES $FOFOCA_
 @pytest.fixture
 def stub(fofoca: CommandLine, tmp_path: Path) -> Iterator[StubDriver]:
     with stub_lab(fofoca, tmp_path, 2, memory=80 * GIB) as stub:
+        # Jobs with an image avoid the GPUs that only the driver lists.
+        config = Path(f"/run/fofoca-lab-{fofoca.lab}/n1.toml")
+        gpus = 'extra = { gpu = ["/dev/nvidia0", "/dev/nvidia1"] }'
+        config.write_text(config.read_text().replace("[resources]\n", f"[resources]\n{gpus}\n"))
+        fofoca.ok("lab", "kill", "n1")
+        fofoca.ok("lab", "start", "n1")
         yield stub
 
 
