@@ -171,3 +171,15 @@ def test_plan_draws_the_weeks_of_the_history_against_both_capacities(fofoca: Fof
     assert series["capacity today"] == [[1, 1], [3, 1]]
     assert series["planned capacity"] == [[1, 1 + added], [3, 1 + added]]
     assert series["with growth"][0] == pytest.approx([1, 2 * 10 / 12])
+
+
+def test_ranking_rejects_a_policy_that_harms_a_partition(fofoca: Fofoca) -> None:
+    """On the emptiest node, a long job leaves s1 to the three jobs of `small`, but blocks the large job."""
+    nodes = "NodeName=n1 CPUs=8 RealMemory=8000\nNodeName=s1 CPUs=4 RealMemory=4000\n"
+    Path("slurm.conf").write_text(f"{nodes}PartitionName=batch Nodes=n1,s1 Default=YES\nPartitionName=small Nodes=s1\n")
+    large = job(60, run_s=60, tres="cpu=8,mem=100M,node=1")
+    write([job(0, run_s=10 * HOUR_S, limit_min=601), large, *[job(120, run_s=60, owner="ana|lab|small")] * 3])
+    Path("emptiest.py").write_text("def score(request, node):\n    return node.free.cpu_milli\n")
+    result = text(fofoca, "compare dump slurm.conf --placement emptiest:score,best-fit")
+    assert "? Keep best-fit." in result
+    assert "lower small batch best-fit" in result
