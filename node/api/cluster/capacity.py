@@ -113,7 +113,9 @@ async def show_capacity(context: RequestContext) -> ClusterCapacityDocument:
     for node in nodes:
         for name in node.partitions or ():
             members[name].append(node)
-    members.setdefault(ALL_NODES, nodes)
+    partitions = context.services.jobs.machine.partitions()
+    if any(partition.name == ALL_NODES and partition.nodes for partition in partitions):
+        members.setdefault(ALL_NODES, nodes)  # Nodes list only the partitions that an operator has defined.
     by_partition = found.groups.get("partition", {})
     reasons = [
         WaitReasonDocument(reason=reason, jobs=jobs.waiting, tasks=jobs.waiting_tasks, unschedulable=jobs.unschedulable)
@@ -124,7 +126,7 @@ async def show_capacity(context: RequestContext) -> ClusterCapacityDocument:
         total=total,
         partitions=[
             _balance(partition.name, members[partition.name], by_partition.get(partition.name, NO_JOBS).waiting)
-            for partition in context.services.jobs.machine.partitions()
+            for partition in partitions
         ],
         waiting=sorted(reasons, key=lambda row: (-row.jobs, row.reason)),
         underusing=_underusing(await _users(context), total),
