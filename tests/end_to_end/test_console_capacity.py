@@ -24,8 +24,8 @@ SMALL = ("--memory=16M", "--stop-grace=0s", "--time=1h")
 def lab(fofoca: CommandLine, tmp_path_factory: pytest.TempPathFactory) -> Iterator[CommandLine]:
     """One node whose 2 cores are committed 1.5 times, with a whole GPU and a part in use, and two waiting jobs."""
     lab = CommandLine(fofoca.lab, dict(DEFAULT_LAB))
-    with stub_lab(lab, tmp_path_factory.mktemp("gpus"), 2, "--overcommit=2", utilization=40) as stub:
-        stub.set(0, used=GIB)
+    with stub_lab(lab, tmp_path_factory.mktemp("gpus"), 2, "--overcommit=2") as stub:
+        stub.set(0, utilization=80, used=GIB)
         for name, options in {
             "whole": "--cpu=1996m --gpus=1",
             "tiny": "--cpu=4m --gpu-memory=8G",
@@ -140,11 +140,11 @@ def test_node_and_job_show_their_gpus(lab: CommandLine, browser: Browser) -> Non
     part = cells(browser, "[aria-label=GPUs] [data-key='1']")
     assert (part["state"], part["busy"], part["jobs and parts"]) == (
         "allocated",
-        "40 %",
+        "0 %",
         f"{job_id(lab, 'tiny')} (8 GiB)",
     )
     look(browser, "node")
-    show(browser, f"jobs/{job_id(lab, 'whole')}", "GPU use over the run: 40 % busy, peak 1 GiB")
+    show(browser, f"jobs/{job_id(lab, 'whole')}", "GPU use over the run: 80 % busy, peak 1 GiB")
     assert "1 GPU at the latest reading" in browser.text("[data-key=usage]")
     show(browser, f"jobs/{job_id(lab, 'tiny')}", "0.004 requested")
     assert "8 GiB of GPU memory" in browser.text("[data-key=definition]")
