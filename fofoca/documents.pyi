@@ -1022,7 +1022,7 @@ class NodeDocument(TypedDict):
     sure: float
     learns: list[str]
     pressure: dict[str, float]
-    committed_gpus: float
+    committed_gpus: dict[str, float]
     gpu_load: GpuLoadDocument | None
     reservations: list[NodeReservationDocument]
     stand_in: str
@@ -1121,7 +1121,7 @@ class PartialNodeDocument(TypedDict, total=False):
     sure: ReadOnly[float]
     learns: ReadOnly[list[str]]
     pressure: ReadOnly[dict[str, float]]
-    committed_gpus: ReadOnly[float]
+    committed_gpus: ReadOnly[dict[str, float]]
     gpu_load: ReadOnly[GpuLoadDocument | None]
     reservations: ReadOnly[list[NodeReservationDocument]]
     stand_in: ReadOnly[str]

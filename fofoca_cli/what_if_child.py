@@ -9,7 +9,7 @@ from math import inf
 from statistics import fmean
 from time import monotonic
 
-import msgspec
+lazy import msgspec
 
 from fofoca_cli.sim.changes import describe_changes
 from fofoca_cli.sim.snapshot_client import assemble_snapshot

@@ -2,9 +2,9 @@
 
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any
+from collections.abc import Callable, Sequence
 
+from fofoca.documents import NodeDocument
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from node.base.errors import ApiProblem, ClientError
@@ -32,8 +32,8 @@ def fetch_snapshot() -> Live:
     return assemble_snapshot(agents.list_nodes().json(), fetch_page)
 
 
-def assemble_snapshot(nodes: Sequence[Mapping[str, Any]], fetch_page: Callable[[str, int], bytes | None]) -> Live:
-    states = {str(node["name"]): str(node["state"]) for node in nodes}
+def assemble_snapshot(nodes: Sequence[NodeDocument], fetch_page: Callable[[str, int], bytes | None]) -> Live:
+    states = {node["name"]: node["state"] for node in nodes}
     taken_unix_s = time.time()
     snapshots = []
     missing = []

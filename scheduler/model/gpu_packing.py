@@ -271,10 +271,17 @@ def as_whole_gpus(committed: Resources) -> Resources:
     return Resources(committed.cpu_milli, committed.memory_bytes, tuple(sorted(extra.items())))
 
 
-def shared_gpus(committed: Resources) -> float:
-    """Return the sum of the parts in a node's committed amount, each as a fraction of its GPU."""
-    dimensions = ((parse_dimension(name), mib) for name, mib in committed.extra)
-    return sum(mib / shared.size for shared, mib in dimensions if shared is not None and shared.role is Role.SHARED)
+def as_gpu_fractions(committed: Resources) -> dict[str, float]:
+    """Return `gpu` and each `gpu/TYPE` of a node's committed amount, in which a part counts as a fraction."""
+    amounts: dict[str, float] = {}
+    for name, count in committed.extra:
+        shared = parse_dimension(name)
+        if shared is not None and shared.role is Role.SHARED:
+            for whole in (GPU, f"{GPU}/{shared.type}") if shared.type else (GPU,):
+                amounts[whole] = amounts.get(whole, 0) + count / shared.size
+        elif name.partition("/")[0] == GPU:
+            amounts[name] = amounts.get(name, 0) + count
+    return {name: round(amount, 3) for name, amount in amounts.items() if amount}
 
 
 def whole_names(kind: Dimension) -> tuple[str, ...]:

@@ -142,7 +142,8 @@ def _balance(name: str, nodes: Sequence[NodeDocument], waiting_jobs: int) -> Nod
         by_state[state].append(node)
     running = by_state["running"]
     physical, asleep, unreachable = (_sums(map(_size, group)) for group in by_state.values())
-    requested = _sums(node.committed for node in running) | {"gpus": sum(node.committed_gpus for node in running)}
+    requested = _sums(node.committed for node in running)
+    requested["gpus"] = sum(node.committed_gpus.get("gpu") or _gpus(node.committed) for node in running)
     used = {**_sums(node.used for node in running), "gpus": _busy_gpus(running)}
     permitted = {
         "cpu": round(sum(node.allocatable.cpu_milli * node.permitted.cpu for node in running)),

@@ -27,8 +27,7 @@ from node.api.schema.render import to_document
 from node.driver.cordons import Cordon
 from node.peers.dependents import Dependents
 from node.peers.gossip import GossipService
-from scheduler.model.allocated import count_gpus
-from scheduler.model.gpu_packing import as_whole_gpus, shared_gpus
+from scheduler.model.gpu_packing import as_gpu_fractions, as_whole_gpus
 from scheduler.model.gpus import visible_extra
 from scheduler.model.power import HostPower, PowerRequest, PowerState
 from scheduler.model.report import Outlook, Report
@@ -231,7 +230,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         capacity=_amounts(report.capacity),
         allocatable=_amounts(report.allocatable),
         committed=_amounts(as_whole_gpus(report.committed)),
-        committed_gpus=round(count_gpus(report.committed) + shared_gpus(report.committed), 3),
+        committed_gpus=as_gpu_fractions(report.committed),
         used=_amounts(report.used),
         headroom=_amounts(report.headroom),
         overcommit=Ratios(

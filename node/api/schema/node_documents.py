@@ -53,7 +53,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `sure`: the confidence of that prediction, from 0 to 1.
     - `learns`: the resources for which the node learns its overcommit ratio.
     - `pressure`: the fraction of the last ten seconds in which a process waited for cpu, memory or io.
-    - `committed_gpus`: the committed GPUs with parts as fractions. In `committed`, a shared GPU counts as a whole.
+    - `committed_gpus`: `gpu` and `gpu/TYPE` with parts as fractions. In `committed`, a shared GPU counts as a whole.
     - `reservations`: the current and future reservations, earliest first.
     - `stand_in`: the failover node that has taken over the jobs of this failed node.
     - `partitions`: the partitions that include the node. It is absent if there are none.
@@ -89,7 +89,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     sure: float = 0.0
     learns: list[str] = []
     pressure: dict[str, float] = {}
-    committed_gpus: float = 0.0
+    committed_gpus: dict[str, float] = {}
     gpu_load: GpuLoadDocument | None = None
     reservations: tuple[NodeReservationDocument, ...] = ()
     stand_in: str = ""

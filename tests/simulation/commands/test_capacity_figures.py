@@ -80,6 +80,7 @@ def test_parts_count_as_fractions_and_unknown_usage_is_null(shell: Shell, gpus: 
     shell.advance(30)
     figures = capacity(shell)
     assert {"physical": 2, "requested": 1.25, "used": None}.items() <= figures["total"]["gpus"].items()
+    assert shell.nodes()["n1"]["committed_gpus"] == {"gpu": 1.25, "gpu/h200": 1.25}
     assert figures["underusing"] == []
     for minor in range(2):
         gpus.set(minor, utilization_percent=20)

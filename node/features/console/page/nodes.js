@@ -47,8 +47,8 @@ export function extraNames(nodes, { types = false } = {}) {
   return [...names].filter((name) => types || !name.includes('/')).sort();
 }
 
-/** Return the committed amount of a GPU type or custom resource. For all GPUs together, parts count as fractions. */
-export const extraCommitted = (node, name) => (name === 'gpu' && node.committed_gpus) || extraCount(node.committed, name);
+/** Return the committed amount of a GPU type or custom resource. Parts of GPUs count as fractions. */
+export const extraCommitted = (node, name) => extraCount({ extra: node.committed_gpus }, name) || extraCount(node.committed, name);
 
 const extraRatio = (node, name) => `${decimal(extraCommitted(node, name))}/${extraCount(node.allocatable, name)}`;
 const extraShare = (node, name) => extraCommitted(node, name) / (extraCount(node.allocatable, name) || 1);

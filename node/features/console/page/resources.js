@@ -35,7 +35,7 @@ export function cells(node, [, field, ratio, format]) {
     return [busy === null ? '' : format(busy * extraCount(node.allocatable, field)), '', format(extraCommitted(node, field)), allocatable, allocatable, ''];
   }
   const permitted = node.permitted[ratio];
-  const how = node.learns?.includes(ratio) ? ' (learned)' : permitted === 1 ? '' : ` ×${Number(permitted.toFixed(2))}`;
+  const how = node.learns?.includes(ratio) ? ' (learned)' : permitted === 1 ? '' : ` (ratio ${decimal(permitted)})`;
   return [
     format(node.used[field]), node.peak ? format(node.peak[field]) : '', format(node.committed[field]),
     format(Math.round(node.allocatable[field] * permitted)) + how, format(node.allocatable[field]),
@@ -70,12 +70,11 @@ function combine(nodes) {
   const sum = (amount) => Object.fromEntries(RESOURCES.map(([, field, ratio]) => [field, nodes.reduce((total, node) => total + amount(node, field, ratio), 0)]));
   const [allocatable, used, committed] = ['allocatable', 'used', 'committed'].map((part) => sum((node, field) => node[part][field]));
   const permitted = sum((node, field, ratio) => node.allocatable[field] * node.permitted[ratio]);
-  const sumExtra = (part) => Object.fromEntries(extraNames(nodes, { types: true })
-    .map((name) => [name, nodes.reduce((total, node) => total + extraCount(node[part], name), 0)]));
-  allocatable.extra = sumExtra('allocatable');
-  committed.extra = sumExtra('committed');
+  const sumExtra = (amount) => Object.fromEntries(extraNames(nodes, { types: true })
+    .map((name) => [name, nodes.reduce((total, node) => total + amount(node, name), 0)]));
+  allocatable.extra = sumExtra((node, name) => extraCount(node.allocatable, name));
+  committed.extra = sumExtra(extraCommitted);
   return {
-    committed_gpus: nodes.reduce((total, node) => total + extraCommitted(node, 'gpu'), 0),
     name: '', allocatable, used, committed, learns: nodes.flatMap((node) => node.learns ?? []),
     peak: nodes.every((node) => node.peak) && sum((node, field) => node.peak[field]),
     permitted: Object.fromEntries(RESOURCES.map(([, field, ratio]) => [ratio, permitted[field] / (allocatable[field] || 1)])),

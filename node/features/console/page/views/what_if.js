@@ -29,7 +29,7 @@ function result({ headline, complete, until_s: untilS, now, then, jobs, displace
     total === 0 ? h('p', {}, 'No job waits.') : h('div', { class: 'side-by-side' },
       table('Waits from now until the last task starts, for the jobs that start in both forecasts', ['forecast', '#today', '#with the change'], [
         row('mean wait', 'mean_wait_s', wait), row('longest wait', 'longest_wait_s', wait),
-        row('jobs that start', 'started_jobs', counted), row('jobs that do not start', 'unstarted_jobs', counted),
+        row(`jobs that start within ${duration(untilS)}`, 'started_jobs', counted), row('jobs that still wait then', 'unstarted_jobs', counted),
       ]),
       table(`Starts of ${jobs.length < total ? `${jobs.length} of ` : ''}${plural(total, 'waiting job')}, largest change first`,
         ['#job', 'name', 'owner', '#tasks', 'today', 'with the change'],
