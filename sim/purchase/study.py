@@ -69,10 +69,8 @@ class Study:
         work = with_unserved(self.recorded.source)
         request.check(work)
         self.today = self.recorded.with_workload(work)
-        self.proposed = self.today
-        if proposed is not None:
-            proposed = _prepare(proposed, request)
-            self.proposed = proposed.with_workload(with_unserved(proposed.source))
+        proposed = proposed and _prepare(proposed, request)
+        self.proposed = proposed.with_workload(with_unserved(proposed.source)) if proposed else self.today
         self.future = future_of(self.proposed, request, request.months)
         self.expansion, self.warnings = useful_offers(self.proposed, self.future, request.offers)
         self.request = request._replace(offers=self.expansion.offers)
