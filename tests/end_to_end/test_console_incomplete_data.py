@@ -21,6 +21,13 @@ REQUEST_MS = """(async () => {
   await fetch('/health/live');
   return performance.now() - start;
 })()"""
+CREATE_SITES = """import('./api.js').then(async ({ Api }) => {
+  const api = new Api(sessionStorage.getItem((await import('./login_link.js')).TOKEN));
+  for (let number = 0; number < 20; number += 1) {
+    const user = `u${number}`;
+    await api.send('POST', '/v1/sites?asleep=1', { backend: `b:u:${user}:1`, user, application: 'demo' });
+  }
+})"""
 
 
 @pytest.fixture(scope="module")
@@ -82,6 +89,7 @@ def test_search_covers_the_whole_output_and_earlier_output_loads_on_request(lab,
     browser.until_text("complete; the last ", "#log-state")
 
     enter(browser, "wanted", "")
+    browser.until_text("complete", "#log-state")
     browser.click("[data-act=earlier]")
     browser.until_text("complete", "#log-state")
     assert (len(browser.text("#log").splitlines()), browser.text("#log-earlier")) == (20_001, "")
@@ -125,6 +133,8 @@ def test_usage_keeps_its_grouping_and_the_login_form_explains_a_bad_token(browse
 
 def test_each_page_is_unchanged_or_names_the_absent_host(lab, browser):
     pages = browser.run("import('./routes.js').then(({ PAGES }) => Object.keys(PAGES))")
+    pages.sort(key=lambda page: page != "sites")  # It loses rows only until the stopped agent has failed over.
+    browser.run(CREATE_SITES)
     for host in ABSENT:
         lab.ok("volume", "create", f"data-{host}", "--node", host)
         job = lab.submit(*SMALL, "--constraint", f"node={host}", "--", "echo", "hello")
@@ -146,13 +156,14 @@ def test_each_page_is_unchanged_or_names_the_absent_host(lab, browser):
     lab.ok("lab", "kill", "--host", FAILED)
     eventually("the host has failed", lambda: lab.nodes()[FAILED]["state"] != "alive")
     lab.ok("lab", "kill", STOPPED)
-    after = {page: read(page) for page in ["sites", *pages]}
+    after = {page: read(page) for page in pages}
 
     for page, text in after.items():
         assert "Loading" not in text, page
         hosts = [host for host in ABSENT if host in before[page]]
         assert all(host in text for host in hosts), (page, text)
         assert words(before[page]) <= words(text) or any(host in text for host in ABSENT), (page, text)
+    assert "20 sites" in after["sites"] or STOPPED in after["sites"].partition("\n")[0]
     for page in ("images", "volumes", "hours"):
         assert f"Asleep: {SLEEPING}." in after[page]
         assert f"No response from {FAILED}, {STOPPED}." in after[page]
@@ -160,7 +171,7 @@ def test_each_page_is_unchanged_or_names_the_absent_host(lab, browser):
     assert f"fofoca node wake {SLEEPING}" in after[f"hours?node={SLEEPING}"]
     for page in ("volumes", "hours", f"hours?node={SLEEPING}", "cluster"):
         visit(browser, page)
-        save_screenshots(browser, f"absent-{page}")
+        save_screenshots(browser, f"absent-{page.replace('?', '-')}")
 
     lab.ok("lab", "start", STOPPED)
     visit(browser, "images")

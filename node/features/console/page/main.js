@@ -100,7 +100,6 @@ const context = {
   showStatus,
   redraw,
   reload: () => refresh?.now(),
-  reloadSoon: () => refresh?.soon(),
   /** Return a view's cached state, which survives while other views are shown. */
   cached(name, first) {
     if (!cache.has(name)) cache.set(name, first);

@@ -12,18 +12,10 @@ export class Poll {
     this.work = work;
     this.failed = failed;
     this.pace = pace;
-    this.requestedMs = 0;
     this.failures = 0;
     this.again = false;
     this.stopping = new AbortController();
     document.addEventListener('visibilitychange', () => document.hidden || onVisible(), { signal: this.stopping.signal });
-  }
-
-  /** Schedule an early poll, at least MIN_INTERVAL_MS after the previous one. */
-  soon() {
-    if (this.busy || document.hidden || this.stopping.signal.aborted) return;
-    clearTimeout(this.timer);
-    this.timer = setTimeout(() => this.now(), Math.max(0, this.requestedMs + MIN_INTERVAL_MS - Date.now()));
   }
 
   /** Poll immediately. If a poll is in progress, poll again when it finishes. */
@@ -32,7 +24,6 @@ export class Poll {
     this.again = this.busy;
     if (this.busy || this.stopping.signal.aborted) return;
     this.busy = true;
-    this.requestedMs = Date.now();
     let waitMs;
     try {
       await this.work(this.stopping.signal);

@@ -29,10 +29,6 @@ export class Refresh {
     this.poll.now();
   }
 
-  soon() {
-    this.poll.soon();
-  }
-
   stop() {
     this.poll.stop();
   }
