@@ -305,7 +305,7 @@ class _CannedResponses:
         other = {LARGE: "succeeded"}.get(number, job["state"])
         tasks = [self._task(index, "failed" if number == LARGE and index in FAILED_TASKS else other)
                  for index in indices[first : first + count]]  # fmt: skip
-        return {**job, "counts": job["tasks"], "tasks": tasks, "last_failure": failure}
+        return {**job, "counts": job["tasks"], "tasks": tasks, "last_failure": failure, "runs": []}
 
 
 def _amounts(nodes: float) -> dict[str, int]:

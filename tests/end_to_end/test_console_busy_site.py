@@ -81,7 +81,7 @@ def test_waiting_job_has_a_reason_and_an_expected_start(site, browser):
     assert "cpu" in explanation.lower()
     assert "constraint" not in explanation
     browser.until("document.body.innerText.includes('Expected start: in about')", 3 * HANG_S)
-    visit(browser, "queue?filter=runner-up")
+    visit(browser, "queue/waiting?filter=runner-up")
     browser.until_text("(", "td[data-label='expected start']")
     assert re.fullmatch(r"in \d.* \(\d.* (to \d.*|or later)\)", column(browser, "expected start")[0])
 
@@ -155,7 +155,7 @@ def test_failed_elements_are_rerun_with_more_memory(site, browser):
     fill(browser, memory="12")
     browser.confirm()
     browser.until_text("succeeded", "h1")
-    assert [row["task"] for row in rows(browser, "[aria-label=Tasks]")] == ["1", "2", "3", "4", "5"]
+    assert rows(browser, "[aria-label=Runs]")[-1]["tasks"] == "5 succeeded"
     assert "12 MiB" in browser.text("[aria-label=Definition]")
 
 

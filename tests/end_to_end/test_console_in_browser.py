@@ -297,6 +297,7 @@ def test_overview_of_200_nodes_shows_and_links_to_problems() -> None:
 def test_pending_job_has_one_place_and_its_forecast_has_an_age() -> None:
     summary = "1 task waiting: insufficient CPU; position 479 of 2923 in the queue of leader n1"
     why = {"summary": summary, "pending_tasks": 1, "place": 453, "competing": 2740, "tasks": [], "reasons": []}
+    why["start_in_s"] = 500
     forecast = {"age_s": 720, "jobs": [{"start_in_s": 60, "earliest_in_s": 30, "latest_in_s": 90, "note": ""}]}
     arguments = json.dumps([{"state": "pending"}, why, forecast])
     with CannedCluster(4) as cluster, Browser() as browser:
@@ -307,6 +308,7 @@ def test_pending_job_has_one_place_and_its_forecast_has_an_age() -> None:
     assert "Number 453 of 2,740" in text
     assert "479" not in text
     assert "calculated 12m ago" in text
+    assert text.count("in about") == 1
 
 
 def test_committed_and_used_resources_are_shown_in_total_and_per_node() -> None:

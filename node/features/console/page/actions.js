@@ -68,7 +68,7 @@ export async function rerun(context, job, failed, { editable = false } = {}) {
   });
   if (!response) return;
   const ids = Object.values(response.jobs);
-  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), [`Submitted as job ${ids.join(', ')}.`, ...(response.warnings ?? [])].join(' Warning: '));
+  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), [`The rerun is job ${ids.join(', ')}.`, ...(response.warnings ?? [])].join(' Warning: '));
 }
 
 /** Let the browser save a Blob as a file. */

@@ -16,12 +16,14 @@ export const legendEntry = (colour, text) => h('span', {}, h('i', { class: `key 
 
 /**
  * Draw a chart. `shapes` use coordinates from 0 to `width`, and from HEIGHT (zero) up to 0 (`most`). `format` labels the
- * vertical axis. `ticks` are the evenly spaced labels of the horizontal axis.
+ * vertical axis. `ticks` are the evenly spaced labels of the horizontal axis. `levels` replaces `most` and `format` with
+ * the labels of an axis that does not start at zero, from the top.
  */
-export function chart({ title, legend, description, width, most, format, ticks }, ...shapes) {
+export function chart({ title, legend, description, width, most, format, ticks, levels }, ...shapes) {
+  levels ??= [most, most / 2, 0].map((value) => (value ? format(value) : '0'));
   return h('figure', { class: 'graph', 'data-key': title },
     h('figcaption', {}, h('b', {}, title), legend),
-    h('div', { class: 'y-axis', 'aria-hidden': 'true' }, [most, most / 2, 0].map((value) => h('span', {}, value ? format(value) : '0'))),
+    h('div', { class: 'y-axis', 'aria-hidden': 'true' }, levels.map((text) => h('span', {}, text))),
     h('svg:svg', { viewBox: `0 0 ${width} ${HEIGHT}`, preserveAspectRatio: 'none', role: 'img', 'aria-label': description },
       h('svg:path', { class: 'grid', d: `M0 0H${width}M0 ${HEIGHT / 2}H${width}` }), shapes),
     h('div', { class: 'x-axis', 'aria-hidden': 'true' }, ticks.map((text) => h('span', {}, text))));

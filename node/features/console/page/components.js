@@ -56,13 +56,13 @@ export function requested({ asked = {} }) {
  * Build a table that scrolls horizontally, and becomes a list of cards on a narrow screen.
  *
  * `columns` lists the column names. A leading # marks a numeric column. "key|label" displays a label that differs from
- * the sort key in the URL. `order` has `by` (see `sorted`), the current `sort`, and `currentLink`, which builds the header
- * links.
+ * the sort key in the URL. A column that a user has named is `{ key, label, isNumber }`. `order` has `by` (see `sorted`),
+ * the current `sort`, and `currentLink`, which builds the header links.
  */
 export function table(caption, columns, rows, order = { by: {} }) {
-  const number = columns.map((name) => name.startsWith('#'));
-  const keys = columns.map((name) => name.replace('#', '').split('|')[0]);
-  const labels = columns.map((name) => name.replace('#', '').split('|').at(-1));
+  const number = columns.map((column) => column.isNumber ?? column.startsWith('#'));
+  const keys = columns.map((column) => column.key ?? column.replace('#', '').split('|')[0]);
+  const labels = columns.map((column) => column.label ?? column.replace('#', '').split('|').at(-1));
   const cell = (content, index) => h('td', { class: number[index] ? 'number' : null, 'data-label': labels[index] }, content);
   const head = (name, index) => {
     const now = { [name]: 'ascending', [`-${name}`]: 'descending' }[order.sort];

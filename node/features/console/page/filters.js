@@ -14,7 +14,7 @@ export const queryOf = (values) => String(new URLSearchParams(Object.entries(val
 export const minuteBefore = (seconds) => Math.max(0, Math.floor((Date.now() / 1000 - seconds) / 60) * 60);
 
 /** Return the number of rows before the current page. */
-export const firstRow = () => Math.max(0, parseInt(param('first'), 10) || 0);
+export const firstRow = (name = 'first') => Math.max(0, parseInt(param(name), 10) || 0);
 
 /** The controls of one view, which must add `acts` to its own. */
 export class Filters {
@@ -23,7 +23,9 @@ export class Filters {
     this.key = `filters ${instances}`; // a link to other filters must replace the text that the user has typed
     this.acts = {
       setFilter: (field) => {
-        change({ [field.name]: field.value.trim(), first: '' });
+        // A shared link must select the same period in every time zone.
+        const value = field.type === 'datetime-local' && field.value ? new Date(field.value).toJSON() : field.value.trim();
+        change({ [field.name]: value, first: '', ...(field.name === 'within' && { from: '', to: '' }) });
         clearTimeout(this.timer);
         this.timer = setTimeout(context.reload, field.tagName === 'INPUT' ? TYPING_PAUSE_MS : 0);
       },
@@ -35,10 +37,20 @@ export class Filters {
   }
 }
 
+/** "2026-03-01T12:00:00.000Z" -> "2026-03-01T13:00" in the browser's time zone, or "" if the text is invalid */
+function localTime(text) {
+  const at = new Date(text);
+  return new Date(at - at.getTimezoneOffset() * 60_000).toJSON()?.replace(/:[\d.]+Z$/, '') ?? '';
+}
+
+/** Link to the job list as the user has left it. */
+export const backToJobs = (context) => h('p', {}, h('a', { href: context.cached('job list', {}).href ?? '#/queue' }, '← Jobs'));
+
 /** Build a text field for a URL parameter. The / key focuses the one named "filter". */
 export function textFilter(label, name, type = 'search') {
+  const value = type === 'datetime-local' ? localTime(param(name)) : param(name);
   return h('label', { 'data-key': name }, label,
-    h('input', { id: name === 'filter' && name, name, type, value: param(name), 'data-act': 'setFilter', 'data-on': 'input', autocomplete: 'off' }));
+    h('input', { id: name === 'filter' && name, name, type, value, 'data-act': 'setFilter', 'data-on': 'input', autocomplete: 'off' }));
 }
 
 /** Build a menu for a URL parameter. `options` is a list of [value, text]. Any other value in the URL is added. */
@@ -70,12 +82,12 @@ export async function search(api, path, signal) {
   }
 }
 
-/** Show the links to the other pages of a list with `total` rows. */
-export function pager(total, pageSize) {
-  const first = firstRow();
+/** Show the links to the other pages of a list with `total` rows. `name` is the URL parameter. */
+export function pager(total, pageSize, name = 'first') {
+  const first = firstRow(name);
   if (!first && total <= pageSize) return null;
   const lastFirst = Math.max(0, Math.ceil(total / pageSize) - 1) * pageSize;
-  const toPage = (text, row) => h('a', { href: currentLink({ first: row || '' }), 'data-key': text }, text);
+  const toPage = (text, row) => h('a', { href: currentLink({ [name]: row || '' }), 'data-key': text }, text);
   return h('nav', { class: 'pager', 'aria-label': 'Pages' },
     first < total && h('span', { class: 'note' }, `${counted(first + 1)} to ${counted(Math.min(total, first + pageSize))} of ${counted(total)}`),
     first > 0 && [toPage('First', 0), toPage('Previous', Math.min(lastFirst, Math.max(0, first - pageSize)))],

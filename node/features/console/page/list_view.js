@@ -21,6 +21,13 @@ export function listView(context, list) {
   const actions = Object.entries(context.mayChange ? list.actions ?? {} : {});
   let response = null;
   let shown = SHOWN_STEP;
+  const shownTexts = new WeakMap();
+
+  /** Return the text of an item's cells, which has states that no field of the item has. */
+  function shownText(item) {
+    if (!shownTexts.has(item)) shownTexts.set(item, h('div', {}, list.cells(item).map((cell) => [cell, ' '])).textContent.toLowerCase());
+    return shownTexts.get(item);
+  }
 
   function row(item) {
     const buttons = actions.filter(([, action]) => action.when?.(item) ?? true)
@@ -33,7 +40,8 @@ export function listView(context, list) {
     const word = param('filter').toLowerCase();
     const onlyUnhealthy = list.unhealthy && param('is') === 'unhealthy';
     const text = (item) => [list.key(item), ...Object.values(item).flat().filter((value) => typeof value === 'string')].join(' ');
-    const found = response.data.filter((item) => (!onlyUnhealthy || list.unhealthy(item)) && text(item).toLowerCase().includes(word));
+    const matches = (item) => text(item).toLowerCase().includes(word) || shownText(item).includes(word);
+    const found = response.data.filter((item) => (!onlyUnhealthy || list.unhealthy(item)) && matches(item));
     return [
       h('h1', {}, list.title),
       h('p', { class: 'note' }, list.about),

@@ -7,6 +7,7 @@
 //   acts          event handlers, by the name in `data-act`
 //   everyMs       optional: the polling interval
 //   same          optional: the scroll position is preserved between views with the same value
+//   changed()     optional: called instead of opening the view again if only the URL's parameters have changed
 //   stop()        optional: called when the view is closed
 //
 // The URL fragment holds the view and its filters (url.js), and no secrets.
@@ -32,6 +33,7 @@ takeLoginToken();
 let api = new Api(sessionStorage.getItem(TOKEN));
 let me = null;
 let view = null;
+let viewPath = '';
 let refresh = null;
 let cache = new Map();
 let errorShown = false;
@@ -132,6 +134,8 @@ function route() {
   showStatus('');
   if (!otherNodes.self) context.nodes().catch(() => {}); // without the list, no other node is offered
   const [name, ...args] = read().path;
+  if (view?.changed && viewPath === String(read().path)) return void view.changed();
+  viewPath = String(read().path);
   const page = Object.hasOwn(PAGES, name) && PAGES[name];
   if (page) show(args[0] && page.item ? page.item(context, ...args) : page.list(context), page.parent ?? name);
   else location.replace('#/cluster');
@@ -223,6 +227,10 @@ function act(event) {
 }
 
 for (const type of ['click', 'input', 'change', 'submit']) document.addEventListener(type, act);
+document.querySelector('.skip').addEventListener('click', (event) => {
+  event.preventDefault(); // the link's fragment would replace the view
+  main.focus();
+});
 document.addEventListener('keydown', (event) => {
   const typing = event.target.closest('input, select, textarea, dialog');
   const filter = document.getElementById('filter');

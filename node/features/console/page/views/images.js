@@ -31,7 +31,7 @@ export function images(context) {
     },
     draw() {
       if (!loaded) return h('p', { class: 'note' }, 'Loading ...');
-      const rows = found.filter((image) => `${image.name}:${image.tag} ${image.digest} ${image.nodes.join(' ')}`.includes(filter));
+      const rows = found.filter((image) => `${image.name}:${image.tag} ${image.digest} ${image.nodes.join(' ')}`.toLowerCase().includes(filter.toLowerCase()));
       return [
         h('h1', {}, 'Images'),
         h('div', { class: 'controls' }, filterField(filter, 'Filter')),

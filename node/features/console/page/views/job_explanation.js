@@ -11,15 +11,14 @@ const POSITION = /; position \d+ of \d+ in the queue of leader [^;]*/;
 
 export function explanationCard(job, why, forecast) {
   if (!why || (isFinal(job.state) && job.last_failure)) return null;
-  const start = typeof why.start_in_s === 'number' ? ` By the time limits of other jobs, it is expected to start in about ${duration(why.start_in_s)}.` : '';
   const summary = why.place ? why.summary.replace(POSITION, '') : why.summary;
   const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
   return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
     why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
     why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
     placeText(why) && h('p', {}, h('b', {}, placeText(why))),
-    why.pending_tasks > 0 && expectedStart(forecast),
-    h('p', {}, summary.replace(/^./, (first) => first.toUpperCase()) + (summary.endsWith('.') ? '' : '.') + start),
+    why.pending_tasks > 0 && expectedStart(why, forecast),
+    h('p', {}, summary.replace(/^./, (first) => first.toUpperCase()) + (summary.endsWith('.') ? '' : '.')),
     why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
     why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
       && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),
@@ -33,9 +32,10 @@ function placeText(why) {
   return `Number ${why.place.toLocaleString('en')} of ${why.competing.toLocaleString('en')} in line for ${nodes}.`;
 }
 
-function expectedStart(forecast) {
+function expectedStart(why, forecast) {
   const line = (text) => h('p', {}, h('b', {}, 'Expected start: '), `${text}.`);
   const [start] = forecast?.jobs ?? [];
+  if (typeof start?.start_in_s !== 'number' && typeof why.start_in_s === 'number') return line(`in about ${duration(why.start_in_s)}, by the time limits of other jobs`);
   if (!start) return forecast?.status === 'computing' && line('being calculated');
   if (start.start_in_s === null) return line(`unknown (${start.note})`);
   const end = start.latest_in_s === null ? 'or later' : `to ${duration(start.latest_in_s)}`;

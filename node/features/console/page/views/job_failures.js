@@ -1,6 +1,6 @@
 // The table of an array's failures by cause.
 
-import { link } from '../url.js';
+import { currentLink } from '../url.js';
 import { h } from '../dom.js';
 import { plural } from '../format.js';
 import { reason, table, toNode } from '../components.js';
@@ -13,8 +13,8 @@ function lastLine(group) {
   return h('span', { class: 'why' }, group.lines_differ && 'such as ', h('code', {}, group.last_line));
 }
 
-export function failureGroups(id, failures) {
-  const toOutput = (task) => h('a', { href: link(`jobs/${id}`, { task }), 'aria-label': `Output of task ${taskLabel(task)}` }, taskLabel(task));
+export function failureGroups(failures) {
+  const toOutput = (task) => h('a', { href: currentLink({ task }), 'aria-label': `Output of task ${taskLabel(task)}` }, taskLabel(task));
   const row = (group) => ({ key: String(group.examples[0]), cells: [
     group.count.toLocaleString('en'), reason(group.reason), lastLine(group),
     group.node_count > group.nodes.length ? plural(group.node_count, 'node') : separated(group.nodes.map(toNode)),

@@ -29,7 +29,6 @@ export class LogTail {
   constructor(context, id) {
     this.context = context;
     this.id = id;
-    this.path = `/v1/jobs/${encodeURIComponent(id)}/logs`;
     this.task = null;
     this.stream = 'both';
     this.attempt = 0;
@@ -152,7 +151,7 @@ export class LogTail {
   /** Request the output at a position. With `alone`, it does not continue with later attempts. */
   async chunk({ offset, attempt }, limit, alone, signal) {
     const query = new URLSearchParams({ offset, attempt, task: this.task, stream: this.stream, limit, alone: alone ? 1 : 0 });
-    const response = await this.context.api.request('GET', `${this.path}?${query}`, { signal });
+    const response = await this.context.api.request('GET', `/v1/jobs/${encodeURIComponent(this.id)}/logs?${query}`, { signal });
     const header = (name) => response.headers.get(name);
     const next = { offset: header('x-next-offset') ?? offset, attempt: header('x-attempt') ?? attempt };
     return { data: await response.arrayBuffer(), gaps: missing(header('x-gaps')), next, ended: header('x-ended') === '1' };

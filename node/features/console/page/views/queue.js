@@ -76,7 +76,8 @@ function expectedStart(job, forecast) {
 function otherRow(job, tab) {
   const nodes = job.used_nodes ?? [];
   return { key: String(job.id), cells: [
-    ...identity(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy')], oneLine(taskCounts(job.tasks)), oneLine(requested(job)),
+    ...identity(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy'), job.rerun && [' rerun as ', toJob(job.rerun)]],
+    oneLine(taskCounts(job.tasks)), oneLine(requested(job)),
     oneLine(nodes.length > 3 ? plural(nodes.length, 'node') : nodes.join(', '), nodes.join(', ')),
     time(job.submitted_unix_s), time(tab === 'running' ? job.started_unix_s : job.ended_unix_s),
   ] };
@@ -94,6 +95,8 @@ function jobTable(tab, { jobs, total, leader }, forecasts) {
 }
 
 function controls(tab, partitions, operator) {
+  const hasFinished = ['ended', 'all'].includes(tab);
+  const hasRange = param('within') === 'range' || param('from') || param('to');
   return [
     textFilter('Search', 'filter'),
     operator && textFilter('Owner', 'owner'),
@@ -103,14 +106,16 @@ function controls(tab, partitions, operator) {
     param('workflow') && textFilter('Workflow', 'workflow'),
     tab === 'waiting' && menuFilter('Waiting for', 'why', Object.entries({ '': 'anything', ...WAIT_LABELS })),
     tab === 'waiting' && menuFilter('Schedulable', 'group', [['', 'either'], ['queued', 'yes'], ['unschedulable', 'no']]),
-    ['ended', 'all'].includes(tab) && [menuFilter('Result', 'state', Object.entries(RESULTS)), menuFilter('Active', 'within', PERIODS)],
-    (param('within') === 'range' || param('from') || param('to')) && [textFilter('Active after', 'from', 'datetime-local'), textFilter('Submitted before', 'to', 'datetime-local')],
+    hasFinished && menuFilter('Result', 'state', Object.entries(RESULTS)),
+    (hasFinished || hasRange || param('within')) && menuFilter('Active', 'within', PERIODS, hasRange ? 'range' : ''),
+    hasRange && [textFilter('Active after', 'from', 'datetime-local'), textFilter('Submitted before', 'to', 'datetime-local')],
     [...SHARED_FILTERS, ...TAB_FILTERS].some((name) => param(name)) && h('a', { href: link(`queue/${tab}`) }, 'Clear the filters'),
   ];
 }
 
-export function queue(context, requestedTab = 'waiting') {
-  const tab = Object.hasOwn(TABS, requestedTab) ? requestedTab : 'waiting';
+export function queue(context, requestedTab) {
+  let tab = null; // the tab of the response
+  let exact = null; // the job whose ID is the search text
   const filters = new Filters(context);
   let response = null;
   let partitions = null;
@@ -125,13 +130,17 @@ export function queue(context, requestedTab = 'waiting') {
     context.redraw();
   }
 
+  const sharedFilters = () => Object.fromEntries(SHARED_FILTERS.map((name) => [name, param(name)]));
+
   function results() {
     const { total, jobs } = response.data;
     return [
       gaps(response),
+      exact && h('p', { class: 'card', 'data-key': 'exact' }, 'Job ', toJob(exact.id), ' ', badge(exact.state), ` ${exact.name}, owner ${exact.owner}`),
       tab === 'waiting' && total.unschedulable > 0 && !param('group') && h('p', { class: 'notice' },
         h('a', { href: currentLink({ group: 'unschedulable', first: '' }) }, plural(total.unschedulable, 'unschedulable job')), ' could not start even on idle nodes.'),
-      total.jobs === 0 && h('p', { class: 'note' }, 'No matching jobs.'),
+      total.jobs === 0 && h('p', { class: 'note' }, 'No matching jobs. ',
+        tab !== 'all' && param('filter') && h('a', { href: link('queue/all', sharedFilters()) }, 'Search all jobs')),
       jobs.length > 0 && h('div', { class: 'job-list', 'data-key': 'jobs' }, jobTable(tab, response.data, forecasts)),
       pager(total.jobs, PAGE),
     ];
@@ -139,8 +148,8 @@ export function queue(context, requestedTab = 'waiting') {
 
   function draw() {
     if (!response) return h('p', { class: 'note' }, 'Loading ...');
-    const shared = Object.fromEntries(SHARED_FILTERS.map((name) => [name, param(name)]));
-    const toTab = ([name, { label }]) => h('a', { href: link(`queue/${name}`, shared), 'aria-current': name === tab ? 'page' : null }, label);
+    context.cached('job list', {}).href = currentLink({});
+    const toTab = ([name, { label }]) => h('a', { href: link(`queue/${name}`, sharedFilters()), 'aria-current': name === tab ? 'page' : null }, label);
     return [
       h('div', { class: 'title' }, h('h1', {}, 'Jobs'), h('nav', { class: 'tabs', 'aria-label': 'Job states' }, Object.entries(TABS).map(toTab)),
         context.mayChange && h('a', { class: 'primary', href: '#/submit' }, 'Submit a job')),
@@ -153,10 +162,14 @@ export function queue(context, requestedTab = 'waiting') {
     title: 'Jobs',
     get everyMs() { return response?.data?.total.jobs > MANY_JOBS ? 20_000 : 10_000; },
     async load(signal) {
-      [response, partitions] = await Promise.all([
-        search(context.api, `/v1/search?${searchQuery(tab, context.me.user)}`, signal),
+      // Until the user chooses a tab, a search covers all jobs.
+      const chosen = Object.hasOwn(TABS, requestedTab) ? requestedTab : param('filter') ? 'all' : 'waiting';
+      [response, exact, partitions] = await Promise.all([
+        search(context.api, `/v1/search?${searchQuery(chosen, context.me.user)}`, signal),
+        /^\d+$/.test(param('filter')) && search(context.api, `/v1/search?ids=${param('filter')}&count=1`, signal).then(({ data }) => data?.jobs[0]),
         partitions ?? loadPartitionNames(context.api, signal),
       ]);
+      tab = chosen;
       if (tab === 'waiting' && response.data?.jobs.length) loadForecasts(response.data.jobs, signal);
     },
     draw,

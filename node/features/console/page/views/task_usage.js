@@ -31,27 +31,28 @@ export async function loadUsage(api, job, task, signal) {
   }
 }
 
-function usageChart(title, steps, field, request, format, base) {
+function usageChart(title, steps, field, got, format, base) {
+  const request = got[field];
   const peak = Math.max(...steps.map((each) => each[field]));
   const most = axisMaximum(Math.max(request, peak) * 1.05, base);
   const [from, to] = [steps[0].start_unix_s, steps.at(-1).end_unix_s];
   const y = (value) => (HEIGHT * (1 - value / most)).toFixed(1);
   const outline = steps.map((each) => `V${y(each[field])}H${(WIDTH * (each.end_unix_s - from) / (to - from || 1)).toFixed(1)}`).join('');
-  const [used, wanted] = [`${format(steps.at(-1)[field])} last used, at most ${format(peak)}`, `${format(request)} requested`];
+  const [used, wanted] = [`${format(steps.at(-1)[field])} last used, at most ${format(peak)}`, `${format(request)} ${got.word}`];
   return chart({
     title, most, format, width: WIDTH, legend: [legendEntry('outlined', used), legendEntry('line', wanted)],
     description: `${title}: ${used}, ${wanted}`, ticks: [timestamp(from), timestamp(to)],
   }, h('svg:path', { class: 'outlined', d: `M0 ${HEIGHT}${outline}V${HEIGHT}z` }), h('svg:path', { class: 'line', d: `M0 ${y(request)}H${WIDTH}` }));
 }
 
-function totals({ cpu_ns: cpuNs, memory_peak_bytes: peak, started_unix_s: started, ended_unix_s: ended }, asked) {
+function totals({ cpu_ns: cpuNs, memory_peak_bytes: peak, started_unix_s: started, ended_unix_s: ended }, got) {
   const meter = (title, used, request, format) => {
-    const text = `${format(used)} of ${format(request)} requested (${percent(used / request)})`;
+    const text = `${format(used)} of ${format(request)} ${got.word} (${percent(used / request)})`;
     return h('div', {}, h('b', {}, title), h('p', { class: 'note' }, text, bar(text, used / request, 0, null)));
   };
   return h('div', { class: 'graphs' },
-    ended > started && meter(`Mean CPU cores over ${duration(ended - started)}`, cpuNs / 1e6 / (ended - started), asked.cpu_milli, cores),
-    peak > 0 && meter('Peak memory', peak, asked.memory_bytes, bytes));
+    ended > started && meter(`Mean CPU cores over ${duration(ended - started)}`, cpuNs / 1e6 / (ended - started), got.cpu_milli, cores),
+    peak > 0 && meter('Peak memory', peak, got.memory_bytes, bytes));
 }
 
 /** Describe the real usage of all tasks of a job in one paragraph. */
@@ -67,18 +68,26 @@ export function jobUsage(summary, asked) {
     asked?.cpu_milli && `Requested per task: ${amounts(asked.cpu_milli, asked.memory_bytes)}.`);
 }
 
+/** Return the CPU and memory of a task's latest attempt. A row, a retry, a resize or an exclusive node changes them. */
+function allocation(task, asked) {
+  const grant = task.grants?.find(({ node }) => node === task.node);
+  const { cpu_milli: cpu, memory_bytes: memory } = { ...asked, ...task.asked, ...task.resize, ...task.result?.asked, ...grant };
+  return { cpu_milli: cpu, memory_bytes: memory, word: cpu === asked.cpu_milli && memory === asked.memory_bytes ? 'requested' : 'allocated' };
+}
+
 /** Draw the history of a task, and its totals if it has finished. */
 export function taskUsage({ steps = [], gpu, devices = {}, error }, task, asked) {
   const running = task?.state === 'running';
   const gpuText = gpuUsageText(running ? gpu : task?.result?.gpu);
   if (!asked?.cpu_milli || !(running || task?.result?.started_unix_s)) return null;
+  const got = allocation(task, asked);
   return h('section', { 'aria-label': 'Resource use', 'data-key': 'usage' },
     h('h2', {}, `Resource use of task ${taskLabel(task.index)}`),
     error && h('p', { class: 'note' }, `Cannot load the history. ${error}`),
     running && !error && !steps.length && h('p', { class: 'note' }, 'The graphs appear after the first two samples.'),
     steps.length > 0 && h('div', { class: 'graphs' },
-      usageChart('CPU (cores)', steps, 'cpu_milli', asked.cpu_milli, cores), usageChart('Memory', steps, 'memory_bytes', asked.memory_bytes, bytes, 1024)),
-    !running && totals(task.result, asked),
+      usageChart('CPU (cores)', steps, 'cpu_milli', got, cores), usageChart('Memory', steps, 'memory_bytes', got, bytes, 1024)),
+    !running && totals(task.result, got),
     gpuText && h('p', { 'data-key': 'gpu' }, h('b', {}, 'GPU use over the run: '), gpuText),
     running && gpuTable(devices));
 }
