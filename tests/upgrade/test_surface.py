@@ -86,6 +86,9 @@ def test_every_released_name_exists_and_accepts_same_input(before: Surface, now:
     assert len(before) > 1000
     removed = {"sim.Scenario.ignores_contention"}
     removed |= {"answered JobDocument.warnings"}  # It was present only if a node ignored the job's image.
+    # Only `plan_purchase` creates a plan, and the manual showed none of these fields. `decision` replaces most of them.
+    plan_fields = ("caveats", "cpu_use", "doubts", "is_feasible", "robust_alternatives")
+    removed |= {"sim.PurchasePlan", *(f"sim.PurchasePlan.{field}" for field in plan_fields)}
     # These are converted when they are read.
     limits = ("cpu_milli_max", "memory_bytes_max", "tasks_max", "jobs_max")
     removed |= {f"written {kind}.{field}" for kind in ("user", "account") for field in limits}
