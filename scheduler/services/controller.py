@@ -357,7 +357,7 @@ class ServiceController(Component):
         instances = self.observer.instances(service, self.local_jobs(service.key), fx.now)
         occupied = {instance.node for instance in instances if not instance.leaving}
         eligible |= {name for name in occupied if is_temporarily_unavailable(self._view, name)}
-        # A cordon stops no instance. An update does, because it would wait forever for the replacement on that node.
+        # A cordon stops no instance. An update does, because its replacement cannot start on that node.
         current = (instance for instance in instances if instance.version == service.version and not instance.leaving)
         eligible |= {instance.node for instance in current if is_cordoned(self._view, instance.node)}
         replicas = min(max(1, len(eligible)), REPLICAS_MAX)

@@ -70,6 +70,7 @@ def test_cordon_keeps_the_instance_of_a_global_service_until_an_update(shell: Sh
     assert instances() == {node: before[node] for node in ("n1", "n2")}
     shell.ok("service", "deploy", "web", "--env", "V=2")
     assert list(instances()) == ["n1"]
+    assert len(shell.api().list_jobs(service="web").json()) == len(before) + 1, "only n1 got a new instance"
     shell.ok("node", "uncordon", "n2", "n3")
     assert sorted(instances()) == ["n1", "n2", "n3"]
 
@@ -113,13 +114,15 @@ def test_failed_host_shows_its_cordon_and_its_lost_tasks(shell: Shell) -> None:
     shell.wait_for_task(lost, "running")
     shell.advance(20)
     shell.ok("job", "cancel", cancelled)
+    shell.ok("node", "cordon", "n3")
     shell.advance(20)
     shell.cluster.hosts["n3"].power_cut()
     eventually("it is taken over", lambda: shell.ok("node", "show", "n3", "--json").json["stand_in"], 200)
     shell.wait_for_task(lost, "pending")
     bars = shell.api().get_timeline().json()["bars"]
     assert {bar["job"]: bar["is_lost"] for bar in bars} == {cancelled: False, lost: True}
-    for verb, expected in (("uncordon", ""), ("cordon", "cordoned"), ("uncordon", "")):
+    assert condition(shell, "n3") == "cordoned"
+    for verb, expected in (("uncordon", ""), ("cordon", "cordoned")):
         shell.ok("node", verb, "n3")
         assert condition(shell, "n3") == expected
 
