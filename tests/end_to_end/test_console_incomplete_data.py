@@ -2,7 +2,6 @@
 
 import json
 import re
-import time
 from contextlib import ExitStack
 from urllib.parse import urlsplit
 
@@ -17,6 +16,7 @@ pytestmark = pytest.mark.skipif(BROWSER is None or bool(lxc_problems()), reason=
 SMALL = ("--image", "busybox", "--cpu", "10m", "--memory", "16M", "--stop-grace", "0s")
 SLEEPING, FAILED, STOPPED = ABSENT = ("n4", "n5", "n6")
 REQUEST_MS = """(async () => {
+  await new Promise((resolve) => setTimeout(resolve, 400)); // The samples span several refreshes of the pages.
   const start = performance.now();
   await fetch('/health/live');
   return performance.now() - start;
@@ -108,10 +108,7 @@ def test_progress_lines_appear_and_ten_job_pages_leave_connections_free(lab, bro
             tabs.enter_context(browser.tab(url))
             browser.call("Emulation.setFocusEmulationEnabled", enabled=True)  # The page stays visible, like a window.
             browser.until_text("following", "#log-state")
-        times_ms = []
-        for _ in range(9):
-            times_ms.append(browser.run(REQUEST_MS))
-            time.sleep(0.4)
+        times_ms = [browser.run(REQUEST_MS) for _ in range(9)]
     lab.ok("cancel", job)
     assert sorted(times_ms)[-2] < 1000
 
