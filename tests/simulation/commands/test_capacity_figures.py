@@ -18,7 +18,9 @@ def capacity(shell: Shell) -> dict[str, Any]:
 
 
 def submit(shell: Shell, options: str, command: str = IDLE) -> int:
-    return shell.submit("--image", IMAGE, "--memory", "32M", *options.split(), "--", command)
+    return shell.submit(
+        "--image", IMAGE, *([] if "--memory" in options else ["--memory", "32M"]), *options.split(), "--", command
+    )
 
 
 @with_shell
@@ -28,7 +30,8 @@ def test_overcommit_waits_and_unused_requests(shell: Shell) -> None:
     ana, eve = shell.with_token("ana"), shell.with_token("eve")
     for user, options in ((ana, "--cpu 2"), (eve, "--cpu 1"), (ana, "--cpu 99"), (eve, "--cpu 1 --hold --array 0-4")):
         submit(user, f"--partition first {options}")
-    submit(shell.with_token("busy"), "--cpu 1 --constraint node=n2", "serve")
+    submit(shell.with_token("busy"), "--cpu 990m --constraint node=n2", "serve")
+    submit(shell.with_token("large"), "--cpu 10m --memory 6G --constraint node=n2")
     shell.advance(130)
 
     figures = capacity(shell.at("n2"))
@@ -41,6 +44,7 @@ def test_overcommit_waits_and_unused_requests(shell: Shell) -> None:
     assert figures["waiting"] == [held, {"reason": "resources", "jobs": 1, "tasks": 1, "unschedulable": 1}]
     assert [(user["name"], user["cpu"]["requested"]) for user in figures["underusing"]] == [
         ("ana", 2000),
+        ("large", 10),
         ("eve", 1000),
     ]
     assert shell.api().get("/v1/trends").json()["steps"][-1]["waiting"] == 1, "an unschedulable job is queued too"
