@@ -66,6 +66,7 @@ class UsageMeter:
         has_all_cores: bool = True,
     ) -> None:
         self._inventory = inventory
+        self._post: Callable[[Event], None] | None = None
         self._labels = {**dict(inventory.labels), **labels}
         self._dynamic_labels = dynamic_labels
         self._host = host
@@ -83,19 +84,25 @@ class UsageMeter:
         self.history = self.tasks.history
 
     def set_inventory(self, inventory: Inventory) -> None:
-        """Report this capacity from the next sample on."""
+        """Report this capacity immediately, so that the tasks of a failed GPU are not placed on it again."""
         self._inventory = inventory
+        self._report()
 
     async def run(self, post: Callable[[Event], None]) -> None:
         """Post a `ResourcesMeasured` now and every `INTERVAL_S` until cancelled. A failed measurement is skipped."""
+        self._post = post
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._watch_faults)
             while True:
-                try:
-                    post(self.sample())
-                except OSError as error:
-                    log.warning("cannot measure this node's resource usage", why=str(error))
+                self._report()
                 await aligned_sleep(INTERVAL_S)
+
+    def _report(self) -> None:
+        try:
+            if self._post is not None:
+                self._post(self.sample())
+        except OSError as error:
+            log.warning("cannot measure this node's resource usage", why=str(error))
 
     async def _watch_faults(self) -> None:
         """Check for faults periodically. The check runs in a thread, because a hung disk must not block the agent."""

@@ -258,7 +258,8 @@ def _check_gpu_need(spec: JobSpec) -> None:
     need = spec.gpu
     if need == NO_NEED:
         return
-    _require(0 <= need.memory_bytes <= AMOUNT_MAX, "gpu.memory_bytes", need.memory_bytes, "Use a size such as 10G.")
+    is_size = not need.memory_bytes or MEMORY_BYTES_MIN <= need.memory_bytes <= AMOUNT_MAX
+    _require(is_size, "gpu.memory_bytes", need.memory_bytes, "Use a size with a unit, such as 10G.")
     _require(0 <= need.milli <= 1000, "gpu.milli", need.milli, "A part is at most one GPU, which is 1000 thousandths.")
     expected = "Give the size of a part either as memory or in thousandths."
     _require(bool(need.memory_bytes) != bool(need.milli), "gpu", "without exactly one size", expected)

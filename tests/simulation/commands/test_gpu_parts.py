@@ -18,7 +18,7 @@ from scheduler.executor.device_guard import AFTERMATH_S, EXCUSES_MAX
 from tests.node.containers.runtime.fake_runtime import pid_of
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
-from tests.simulation.commands.test_gpu_health import Gpus
+from tests.simulation.commands.test_gpu_health import LOST, Gpus
 from tests.waiting import eventually
 
 GIB = 1 << 30
@@ -327,3 +327,22 @@ def test_step_of_a_workflow_gets_a_part(shell: Shell, gpus: SharedGpus, tmp_path
     shell.output(f"fofoca submit --file {tmp_path}/flow.toml")
     (run,) = eventually("the step runs", shell.cluster.runs)
     assert variables(shell, run.job)[0]["FOFOCA_GPU_MEMORY_BYTES"] == str(4 * GIB)
+
+
+@with_shell
+def test_evicted_parts_do_not_return_to_the_lost_gpu(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    job = start(shell)
+    for minor in (0, 1, 0, 1):  # The failures fall at different times between two measurements of the node.
+        gpus.set(minor, failure=LOST)
+        shell.advance(15)
+        gpus.set(minor, failure="")
+        shell.advance(10)
+    assert shell.attempts(job) == [1, 2, 3, 4, 5]
+    assert "recent error" not in shell.output("fofoca node ls")
+
+
+@with_shell
+def test_size_without_a_unit_is_refused(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    assert "with a unit, such as 10G" in shell("submit", "--image", "busybox", "--gpu-memory", "8", "--", "serve").err
