@@ -244,7 +244,7 @@ def _batch(study: Study, source: BatchTrace, policy: str | None, types: Sequence
         fields = {"validation": validation.document(), "lost_work": comparison.lost._asdict()}
         return verdict._replace(groups=(), answer=()), fields
 
-    has_groups = bool(groups_of(work))
+    has_groups = bool(groups_of(work, with_minor=True))
     mean_cores = sum(map(work.core_s, range(len(work)))) / max(covered_s(work), *work.run_s, 1.0)
     start = max(*work.needs, round(mean_cores)) * 1000 // max(kind.cpu_milli for kind in types)
     return _Problem(judge, start, source.bad, verdict_on, has_groups)

@@ -42,7 +42,7 @@ def batch_figures(scenario: Scenario, schedule: Schedule) -> dict[str, float]:
 
 def worst_waits(schedule: Schedule) -> dict[str, float]:
     summaries = [summarise(schedule)]
-    for jobs in groups_of(schedule.workload).values():
+    for jobs in groups_of(schedule.workload, with_minor=True).values():
         starts_s = [schedule.starts_s[job] for job in jobs]
         summaries.append(summarise(schedule._replace(workload=schedule.workload.select(jobs), starts_s=starts_s)))
     return {worst: max(getattr(summary, name) for summary in summaries) for name, worst in WORST.items()}

@@ -18,6 +18,7 @@ from sim.purchase.causes import without_limits
 from sim.purchase.draws import can_replay
 from sim.purchase.forecasts import Trial
 from sim.purchase.future import Future
+from sim.purchase.request import within_groups
 from sim.purchase.result import Alternative
 from sim.purchase.study import Study
 from sim.purchase.useful_offers import ample_cluster
@@ -155,7 +156,15 @@ def _forecast(study: Study, name: str, trial: Trial, fleet: Fleet, margin: float
         trimmed = study.search.trimmed(strict, without, kinds)
         if trimmed != without:
             needed = tuple(count - old + new for count, old, new in zip(fleet, without, trimmed, strict=True))
-    forecast = first._replace(score=first.score._replace(met=needed == study.nothing))
+    # One draw shows the effect of the change, but the report compares it with the median of all draws.
+    medians_s = forecaster.get(study.trial, study.nothing).forecast.waits_s
+    moved_s = [
+        median_s * new_s / old_s if new_s < old_s else median_s + new_s - old_s
+        for median_s, new_s, old_s in zip(medians_s, first.waits_s, before.waits_s, strict=True)
+    ]
+    forecast = first._replace(waits_s=within_groups(study.metrics, moved_s), score=first.score._replace(met=False))
+    if needed == study.nothing:
+        forecast = forecaster.get(trial, needed).forecast
     findings = trial.future.scenario.source.bad
     purchase = None if needed is None else study.purchase(trial, needed)
     return Alternative(name, forecast, purchase, assumed=findings.assumed if findings.path == name else ())

@@ -124,11 +124,18 @@ def unserved_doubts(recorded: Scenario, demand: Scenario, metrics: Sequence[Wait
         if not has_effect or sum(waits_s) - sum(served_s) <= UNEXPLAINED_MAX * sum(waits_s):
             continue
         recorded_s, simulated_s = _paired_waits(work, replay().starts_s, metric)
-        is_relevant = metric.statistic(recorded_s) > max(NEGLIGIBLE_S, RELEVANT_SHARE * metric.target.bound)
-        if is_relevant and sum(recorded_s) > ROUGH_FACTOR * sum(simulated_s):
+        wait_s = metric.statistic(recorded_s)
+        if wait_s > NEGLIGIBLE_S and _matters(metric, wait_s) and sum(recorded_s) > ROUGH_FACTOR * sum(simulated_s):
             reason = f"{count:,} jobs waited and never started, but the described cluster had room for them."
             yield Doubt(reason, ["limits", "holds"])
             return
+
+
+def _matters(metric: WaitTarget, recorded_s: float, replayed_s: float = 0.0) -> bool:
+    """Return whether a wait is long enough that a wrong replay of it could decide a purchase."""
+    if metric.is_minor:
+        return not metric.is_met(recorded_s)
+    return max(recorded_s, replayed_s) > RELEVANT_SHARE * metric.target.bound
 
 
 def _core_s(work: Workload) -> float:
@@ -180,7 +187,7 @@ def accuracy_doubts(
     groups = [
         (metric.group, Validation(1, old_s, new_s, 0.0, 0.0))
         for metric, old_s, new_s in zip(metrics, recorded_s, replayed_s, strict=True)
-        if max(old_s, new_s) > RELEVANT_SHARE * metric.target.bound
+        if _matters(metric, old_s, new_s)
     ]
     return validation_doubts(NOT_VALIDATED._replace(groups=tuple(reversed(groups))))
 

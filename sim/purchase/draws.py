@@ -138,7 +138,8 @@ class Draw:
             jobs_by_metric = zip(self._metrics, row, strict=True)
             rows_s.append([metric.statistic(_known(waits_s, jobs)) for metric, jobs in jobs_by_metric])
         whole_history = self._rows[0]
-        falls_behind = any(self._falls_behind(waits_s, jobs) for jobs in whole_history)
+        groups = zip(self._metrics, whole_history, strict=True)
+        falls_behind = any(self._falls_behind(waits_s, jobs) for metric, jobs in groups if not metric.is_minor)
         means_s = [mean(_known(waits_s, jobs)) for jobs in whole_history]
         return Measured(rows_s, mean(_known(waits_s, range(len(waits_s)))), falls_behind, means_s=means_s)
 

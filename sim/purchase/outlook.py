@@ -8,7 +8,7 @@ from typing import NamedTuple
 from sim.planning.fleet_search import Score
 from sim.purchase.draws import Measured
 from sim.purchase.periods import ROUNDING
-from sim.purchase.request import WaitTarget
+from sim.purchase.request import WaitTarget, within_groups
 
 CLEARANCE = 1.05
 NEAR_FLOOR = 1.25
@@ -61,10 +61,11 @@ def judge(
     mean_wait_s = fmean(draw.mean_wait_s for draw in draws)
 
     def forecast(waits_s: Sequence[float]) -> Forecast:
+        waits_s = within_groups(metrics, waits_s)
         pairs = list(zip(metrics, waits_s, strict=True))
         met = not (unrunnable or unstable) and all(metric.is_met(wait_s) for metric, wait_s in pairs)
         excess = max(wait_s / max(1.0, metric.target.bound) for metric, wait_s in pairs)
-        return Forecast(tuple(waits_s), Score(unrunnable, excess, mean_wait_s, met), (), unstable)
+        return Forecast(waits_s, Score(unrunnable, excess, mean_wait_s, met), (), unstable)
 
     forecasts = []
     for rows_s in zip(*(draw.rows_s for draw in draws), strict=True):

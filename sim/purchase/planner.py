@@ -47,7 +47,6 @@ from sim.purchase.summary import conclude
 from sim.purchase.useful_offers import ample_cluster
 from sim.purchase.wording import plural
 from sim.replay.jobs import AGENTS
-from sim.results.groups import groups_of
 from sim.results.lost_work import NO_LOSS, LostWork
 from sim.results.measures import percentile
 
@@ -543,10 +542,6 @@ class _Planner(Study):
             older = plural(self._older_jobs, "older job")
             notes.append(f"The plan uses the latest {HISTORY_WEEKS} weeks of the history, and omits {older}.")
         work = self.today.source.workload
-        if minor := [group.label for group in groups_of(work, with_minor=True).keys() - groups_of(work).keys()]:
-            notes.append(
-                f"A target needs more jobs to hold separately for {', '.join(sorted(minor))}, unless it names them."
-            )
         if not self.is_thorough and any(usage.cpu or usage.gpu for usage in work.usage):
             notes.append("For so many jobs, try --share-gpus, --smaller-requests and --overcommit in separate plans.")
         if self.periods.representatives:

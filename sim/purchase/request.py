@@ -1,6 +1,6 @@
 """The question that a purchase plan answers: the offers, the expected growth, and the targets or the budget."""
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from math import inf
 from typing import NamedTuple
 
@@ -10,7 +10,7 @@ from sim.purchase.calibration import CALIBRATED, CAPACITY, PLAIN
 from sim.purchase.growth import grow
 from sim.purchase.offers import EXAMPLE, Offer
 from sim.replay.workload import Workload
-from sim.results.groups import Group
+from sim.results.groups import Group, groups_of
 from sim.results.measures import format_wait, mean, percentile
 
 METRICS = {
@@ -31,15 +31,21 @@ class WaitTarget(NamedTuple):
     gpu: str = ""
     is_implied: bool = False
     """Whether the bound follows from the user's target for a larger group."""
+    is_minor: bool = False
+    """Whether the group of an implied bound is so small that only a recorded miss casts doubt on the replay."""
 
     @property
     def group(self) -> Group:
         return Group(self.partition, self.gpu)
 
-    def with_implied(self, groups: Iterable[Group]) -> list[WaitTarget]:
+    def with_implied(self, work: Workload) -> list[WaitTarget]:
         """Return the target, followed by the same bound for each of the groups that it covers."""
-        covered = [group for group in groups if group != self.group and self.partition in ("", group.partition)]
-        return [self, *(WaitTarget(group.partition, self.target, group.gpu, is_implied=True) for group in covered)]
+        major = groups_of(work)
+        return [self] + [
+            WaitTarget(group.partition, self.target, group.gpu, is_implied=True, is_minor=group not in major)
+            for group in groups_of(work, with_minor=True)
+            if group != self.group and self.partition in ("", group.partition)
+        ]
 
     @property
     def text(self) -> str:
@@ -86,6 +92,18 @@ def worst_waits(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> list
         elif wait_s > worst[-1][1]:
             worst[-1] = metric, wait_s
     return worst
+
+
+def within_groups(metrics: Sequence[WaitTarget], waits_s: Sequence[float]) -> tuple[float, ...]:
+    """Keep each target's wait between those of its groups. Separate estimates can contradict each other."""
+    rows_s: list[list[float]] = []
+    for metric, wait_s in zip(metrics, waits_s, strict=True):
+        rows_s.append([*(rows_s.pop() if metric.is_implied else ()), wait_s])
+    return tuple(
+        wait_s
+        for whole_s, *groups_s in rows_s
+        for wait_s in (min(max(groups_s), max(min(groups_s), whole_s)) if groups_s else whole_s, *groups_s)
+    )
 
 
 def parse_wait_target(text: str) -> WaitTarget:

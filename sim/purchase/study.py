@@ -26,7 +26,6 @@ from sim.purchase.useful_offers import ample_cluster, useful_offers
 from sim.purchase.wording import describe_nodes, describe_waits
 from sim.replay.fast_queue import JobCache
 from sim.replay.jobs import AGENTS
-from sim.results.groups import groups_of
 
 JOB_REPLAYS = 600_000
 """The default effort of a search, as the number of jobs in all draws times the number of purchases."""
@@ -75,7 +74,7 @@ class Study:
         self.expansion, self.warnings = useful_offers(self.proposed, self.future, request.offers)
         self.request = request._replace(offers=self.expansion.offers)
         targets = request.targets or [parse_wait_target("p95_wait<=0s")]
-        self.metrics = [metric for target in targets for metric in target.with_implied(groups_of(work))]
+        self.metrics = [metric for target in targets for metric in target.with_implied(work)]
         self.has_goal = bool(request.targets) or not len(work)
         self.nothing = (0,) * len(self.expansion.offers)
         self.effort = max(1, len(work) if self.today.policy == AGENTS else len(work) // POOL_SPEEDUP)

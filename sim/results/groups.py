@@ -45,8 +45,8 @@ def gpu_kind(details: Details) -> str:
 def groups_of(work: Workload, *, with_minor: bool = False) -> dict[Group, list[int]]:
     """Return the jobs of each group, starting with the largest group. A uniform history has no groups.
 
-    A minor group has few jobs, which ran for less than a day in total. Its waits are mostly chance, so it counts only
-    as part of all jobs. Whether a group is minor does not depend on the other groups.
+    A minor group has few jobs, which ran for less than a day in total, and none of which waited for a day. It is too
+    small to validate a replay. Whether a group is minor does not depend on the other groups.
     """
     members: dict[Group, list[int]] = defaultdict(list)
     for job, details in enumerate(work.details):
@@ -57,6 +57,8 @@ def groups_of(work: Workload, *, with_minor: bool = False) -> dict[Group, list[i
         if kinds[group.partition] == 1 and group.partition:
             group = Group(group.partition)
         is_minor = len(jobs) < JOBS_MIN and sum(work.run_s[job] for job in jobs) < DAY_S
+        if is_minor and work.recorded_waits_s:
+            is_minor = all((work.recorded_waits_s[job] or 0.0) < DAY_S for job in jobs)
         if len(members) > 1 and (with_minor or not is_minor):
             groups[group] = jobs
     return groups

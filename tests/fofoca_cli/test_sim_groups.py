@@ -85,13 +85,59 @@ def test_gpu_jobs_are_a_group_without_a_partition_of_their_own(fofoca: Fofoca, p
     assert (plan["recommendation"]["add"], plan["today"]["waits"][f"{key}:p95_wait_s"]) == ({"gpu": 3}, DAY_S)
 
 
-@pytest.mark.parametrize(("count", "is_judged"), [(3, False), (20, True)])
-def test_few_short_jobs_decide_only_a_target_that_names_them(fofoca: Fofoca, count: int, is_judged: bool) -> None:
-    write(quiet_cpu_jobs() * 2, gpu_queue(count=count, run_s=600))
-    _, plan = run(fofoca, f"{PLAN} --target mean_wait<9m")
-    assert (plan["verdict"] == "buy") == is_judged
-    assert ("needs more jobs to hold separately for partition gpu" in str(plan["assumed"])) != is_judged
-    assert run(fofoca, f"{PLAN} --target gpu:mean_wait<9m")[1]["verdict"] == "buy"
+@pytest.mark.parametrize("command", [PLAN, "size dump --node-type gpu:cpu=32,memory=256G,gpus=4"])
+def test_few_short_jobs_that_miss_a_target_need_nodes(fofoca: Fofoca, command: str) -> None:
+    write(quiet_cpu_jobs() * 2, gpu_queue(count=6, run_s=HOUR_S))
+    code, result = run(fofoca, f"{command} --target p95_wait<30m")
+    assert code == 0
+    assert result["recommendation"]["add"] == {"gpu": 5} if command == PLAN else result["nodes"] == {"gpu": 7}
+
+
+@pytest.mark.parametrize("wait_s", [5 * HOUR_S, 3 * DAY_S])
+def test_few_unexplained_waits_above_a_target_prevent_advice(fofoca: Fofoca, wait_s: int) -> None:
+    write(quiet_cpu_jobs() * 2, [job("gpu", day * DAY_S, wait_s, 600, "cpu=1,gres/gpu=1") for day in range(3)])
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
+    assert (code, plan["today"]["waits"]["p95_wait_s"]) == (2, 0)
+    assert run(fofoca, f"{COMPARE} --add 1xg1")[0] == (2 if wait_s > DAY_S else 0)
+
+
+@pytest.mark.parametrize(
+    "few",
+    [
+        [job("gpu", rank * 12 * HOUR_S, 290, 300, "cpu=1,gres/gpu=1") for rank in range(4)],
+        [job("gpu", 0, 0, 300, "cpu=1,gres/gpu=1"), job("gpu", 3 * DAY_S - 3000, None, 300, "cpu=1,gres/gpu=1")],
+        [job("gpu", 3 * DAY_S - 60, rank * 300, 300, "cpu=1,gres/gpu=4") for rank in range(4)],
+    ],
+    ids=["unexplained", "pending", "queued at the end"],
+)
+def test_few_short_jobs_that_meet_a_target_do_not_prevent_advice(fofoca: Fofoca, few: list[str]) -> None:
+    write(quiet_cpu_jobs(), few)
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<40m --growth 1%")
+    assert (code, plan["verdict"]) == (0, "buy_nothing")
+
+
+def test_forecasts_of_all_jobs_groups_and_alternatives_agree(fofoca: Fofoca) -> None:
+    rng = Random(1)
+    rows = []
+    for partition, rank in (("cpu", 0), ("gpu", -1)):  # Unlike the replay, one partition served its latest job first.
+        jobs_s = sorted(rng.randrange(3 * DAY_S) for _ in range(50))
+        now_s = 0
+        while jobs_s:
+            now_s = max(now_s, jobs_s[0])
+            at_s = [at_s for at_s in jobs_s if at_s <= now_s][rank]
+            jobs_s.remove(at_s)
+            rows.append(job(partition, at_s, now_s - at_s, HOUR_S, "cpu=32"))
+            now_s += HOUR_S
+    Path("slurm.conf").write_text(NODES.replace(" Gres=gpu:4", "") + PARTITIONS)
+    write(rows)
+    code, plan = run(fofoca, f"{PLAN} --target p95_wait<2h --growth 30% --replays 12")
+    assert code == 0, plan["headline"]
+    for forecast in (plan["without_purchase"], *plan["alternatives"], *plan["frontier"]):
+        whole_s, *groups_s = forecast["waits"].values()
+        assert min(groups_s) <= whole_s <= max(groups_s)
+    # Exact time limits change nothing if each job fills its partition.
+    (exact,) = (change for change in plan["alternatives"] if "time limits" in change["change"])
+    assert exact["waits"] == pytest.approx(plan["without_purchase"]["waits"])
 
 
 # --- Load, lost work and validation
