@@ -69,10 +69,7 @@ async function start() {
     me = null;
     if (error instanceof ApiError && [401, 403].includes(error.status)) {
       const borrowed = api.token ? null : await tabs.borrow((late) => api.token || startWith(late));
-      if (borrowed) {
-        startWith(borrowed);
-        return;
-      }
+      if (borrowed) return void startWith(borrowed);
       const refused = api.token ? error.message : '';
       clearSession();
       show(login(context, refused));
