@@ -3,11 +3,11 @@
 import { ownedPath, perform, rerun, saveFile } from '../actions.js';
 import { param, change, link } from '../url.js';
 import { h } from '../dom.js';
-import { bytes, cores, duration, plural } from '../format.js';
-import { badge, button, choice, command, definitions, failureCard, isFinal, table, taskCounts, time } from '../components.js';
+import { plural } from '../format.js';
+import { badge, button, choice, failureCard, isFinal, table, taskCounts, time } from '../components.js';
 import { backToJobs, firstRow } from '../filters.js';
-import { gpuNeedText } from '../gpus.js';
 import { RANK_STRIDE, taskLabel } from '../ranks.js';
+import { definition } from './job_definition.js';
 import { explanationCard } from './job_explanation.js';
 import { failureGroups } from './job_failures.js';
 import { JobResults } from './job_results.js';
@@ -18,17 +18,10 @@ import { jobUsage, loadUsage, taskUsage } from './task_usage.js';
 
 const TASKS_STEP = 100;
 const SUMMARY_REFRESH_MS = 10_000;
-const TEXT_MAX = 400;
 const FAILED_STATES = 'failed,lost';
 const ONLY = { all: 'all', [FAILED_STATES]: 'failed or lost', running: 'running', pending: 'pending', succeeded: 'succeeded', cancelled: 'cancelled' };
 const OPERATOR_HOLD = 'held by an operator'; // the API uses the same kind of reason for all holds
 const DOWNLOAD_TIMEOUT_MS = 30 * 60_000;
-const amounts = (counts) => Object.entries(counts).map(([name, count]) => `${name}: ${count}`).join(', ');
-const FORMATTERS = {
-  cpu_milli: cores, memory_bytes: bytes, time_limit_s: duration, begin_unix_s: time, command, extra: amounts, gpu: gpuNeedText, licences: amounts,
-  memory_per_cpu_bytes: bytes,
-  workflow: (_, id) => h('a', { href: link(`workflows/${id}`) }, 'Show the graph'),
-};
 
 export function job(context, id) {
   let data = null;
@@ -77,7 +70,7 @@ export function job(context, id) {
       output(),
       taskUsage(usage, read, data.asked),
       artifacts(),
-      definition(),
+      definition(data, script),
       tasks(),
     ];
   }
@@ -108,26 +101,12 @@ export function job(context, id) {
     return h('section', { id: 'task-output', 'aria-label': 'Task output', 'data-key': 'output' },
       h('h2', {}, 'Output'),
       tail.elements(
-        count('all') > 1 && h('label', {}, 'Task ', h('input', { type: 'number', min: 0, value: (tail.task ?? 0) % RANK_STRIDE, 'data-key': `link ${links}`, 'data-act': 'task', 'data-on': 'change' })),
+        count('all') > 1 && h('label', {}, 'Task ',
+          h('input', { type: 'number', min: 0, value: (tail.task ?? 0) % RANK_STRIDE, 'data-key': `link ${links}`, 'data-act': 'task', 'data-on': 'change' })),
         Boolean(data.asked.array && data.asked.nodes) && h('label', {}, 'Rank ',
           h('input', { type: 'number', min: 0, value: Math.floor((tail.task ?? 0) / RANK_STRIDE), 'data-key': `link ${links}`, 'data-act': 'rank', 'data-on': 'change' })),
         attempts.length > 1 && choice('Attempt', 'attempt', { 0: 'latest', ...Object.fromEntries(attempts.map((each) => [` ${each}`, each])) }, chosenAttempt ? ` ${chosenAttempt}` : '0'),
       ));
-  }
-
-  function definition() {
-    const { elements_have_ids: _, ...asked } = { ...data.asked, ...(data.full_command && { command: data.full_command }) };
-    asked.constraints = data.own_constraints ?? asked.constraints;
-    const fields = Object.entries(asked).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
-    if (!fields.length) return null;
-    const label = (name) => name.replace(/_(milli|bytes|unix_s|s)$/, '').replaceAll('_', ' ').replace('per cpu', 'per core').replace('cpu', 'CPU cores');
-    const text = (name, value) => (Object.hasOwn(FORMATTERS, name) ? FORMATTERS[name](value, id) : Array.isArray(value) ? value.join(', ') : String(value));
-    const folded = (name, value) => (String(value).length <= TEXT_MAX ? text(name, value)
-      : h('details', {}, h('summary', {}, `${String(Array.isArray(value) ? value.join(' ') : value).slice(0, 80)} ...`), text(name, value)));
-    return h('section', { 'aria-label': 'Definition', 'data-key': 'definition' }, h('h2', {}, 'Definition'),
-      definitions(Object.fromEntries(fields.map(([name, value]) => [label(name), folded(name, value)]))),
-      !asked.command?.length && script === null && button('script', 'Show script'),
-      script !== null && h('pre', { class: 'card', tabindex: 0, role: 'region', 'aria-label': 'Script' }, script));
   }
 
   function artifacts() {

@@ -84,7 +84,8 @@ export class JobResults {
       table(`Results of ${plural(this.count, 'task')}${this.isBehind ? `, as of ${timestamp(this.readMs / 1000)}` : ''}`, columns,
         order.slice(first, first + PAGE).map((row) => ({ key: String(row), cells: columns.map((column) => cell(column, row)) })),
         { by: Object.fromEntries(columns.map(({ key }) => [key, key])), sort, currentLink: (changes) => currentLink({ ...changes, skip: '' }) }),
-      results.length > COLUMNS_MAX && h('p', { class: 'note' }, `The table has the first ${COLUMNS_MAX} of ${counted(results.length)} results. For all, use `, h('code', {}, 'fofoca job results'), '.'),
+      results.length > COLUMNS_MAX && h('p', { class: 'note' }, `The table has the first ${COLUMNS_MAX} of ${counted(results.length)} results. For all, use `,
+        h('code', {}, 'fofoca job results'), '.'),
       pager(this.count, PAGE, 'skip'),
     ];
   }
