@@ -8,7 +8,7 @@ from fofoca_cli.sim.cluster_files import ClusterFiles, cluster_options
 from fofoca_cli.sim.compare import compare_sides, present, read_history
 from fofoca_cli.sim.inputs import json_option, mapping_option, report_option, strict_option
 from fofoca_cli.sim.overcommit import parse_ratios
-from fofoca_cli.sim.period import period_options
+from fofoca_cli.sim.period import selection_options
 from fofoca_cli.sim.progress import check_writable
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.compare_sides import load_sides
@@ -38,7 +38,7 @@ COLUMNS = ["CPU", "MEMORY", "TO FINISH", "WAIT", "SLOWED", "OVER LIMIT", "EVICTE
     help=f"Ratios to compare with 1. Among equally good ones, the first is recommended.  [default: {CPU_RATIOS}, and "
     f"{MEMORY_RATIOS} if HISTORY has peak memory]",
 )
-@period_options
+@selection_options
 @mapping_option
 @strict_option
 @json_option
@@ -71,7 +71,8 @@ def overcommit(
     trials = {pair: comparison.relative_to(plain) for pair, comparison in zip(ratios, comparisons, strict=True)}
     best, objections = choose_ratios(trials)
     verdict, pools = advise_ratios(trials, best, compress_hosts)
-    remarks = {**objections, best: "safe" if best == ratios[0] and cpu_use(source.workload) is None else "recommended"}
+    choice = "safe" if best == ratios[0] and cpu_use(source.workload) is None else "recommended"
+    remarks = {**objections, best: "" if verdict.is_blocked and choice != "safe" else choice}
     clauses = [trial.future.overcommit_assumption for trial in trials.values()]
     if plain.past.overcommits:
         clauses.append("the recorded jobs got all the CPU that they needed, although the cluster overcommits")
@@ -90,7 +91,7 @@ def overcommit(
         "pessimistic": worst and _row(best, worst, remark=""),
         "validation": plain.validation.document(),
     }
-    shown = {**remarks, best: "best for all nodes together"} if pools[1:] else remarks
+    shown = {**remarks, best: "best for all nodes together"} if pools[1:] and not verdict.is_blocked else remarks
     table = Table("CPU", COLUMNS, [[*_cells(pair, trial.after), shown[pair]] for pair, trial in trials.items()])
     advice = Advice(trials[best], "Should this site overcommit?", verdict, [verdict.text], [table], document)
     present(advice, findings, as_json, report)

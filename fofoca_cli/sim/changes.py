@@ -228,7 +228,8 @@ def _boot(scenario: Scenario, text: str, study: Study) -> Scenario:
 KINDS = {
     "set": Kind(
         "KIND/NAME FIELD=VALUE",
-        "Change a setting, as `fofoca settings set` does, or a key of `scheduler`, such as queue_policy.",
+        "Change a setting, as `fofoca settings set` does, or a key of `scheduler`, such as queue_policy. "
+        "'user/*' stands for every user without an entry.",
         "{}",
         on_description=_set,
         multiple=True,

@@ -29,7 +29,7 @@ from fofoca_cli.sim.inputs import (
     report_option,
     strict_option,
 )
-from fofoca_cli.sim.period import period_options, select_period
+from fofoca_cli.sim.period import Selection, select_history, selection_options
 from fofoca_cli.sim.plan import PROGRESS_S
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.support import connect, exit_codes
@@ -58,7 +58,7 @@ REFRESH_S = 0.5
 @change_options()
 @click.option("--node-type", "type_texts", multiple=True, metavar="NAME:cpu=64,memory=256G",
     help="Define a node type for --add, with the keys of `fofoca sim plan`.")  # fmt: skip
-@period_options
+@selection_options
 @click.option("--runs", type=click.IntRange(2, 100), default=5, show_default=True,
     help="Number of replays on each side, with slightly different arrival times.")  # fmt: skip
 @click.option("--engine", type=click.Choice(["auto", "queue", "agents"]), default="auto", show_default=True,
@@ -129,10 +129,10 @@ def compare(
     present(advice, findings, as_json, report)
 
 
-def read_history(sides: Sides, history: str, since: str | None, until: str | None, **options: Any) -> BatchTrace:
+def read_history(sides: Sides, history: str, selection: Selection, **options: Any) -> BatchTrace:
     recorded = sides.study.recorded.slurm
     rules = SlurmRules(recorded.cluster_name, shards_per_gpu=recorded.shards_per_gpu)
-    return select_period(read_batch(history, ANY_SIZE, slurm=rules, **options), since, until)
+    return select_history(read_batch(history, ANY_SIZE, slurm=rules, **options), selection)
 
 
 def compare_sides(

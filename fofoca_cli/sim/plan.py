@@ -14,7 +14,7 @@ from fofoca_cli.sim.agents_policy import print_validation
 from fofoca_cli.sim.changes import Changes, change_options, describe_changes, parse_growth, parse_nodes, parse_share
 from fofoca_cli.sim.cluster_files import LIVE, ClusterFiles, cluster_options
 from fofoca_cli.sim.inputs import findings_document, format_findings, mapping_option, print_findings, strict_option
-from fofoca_cli.sim.period import period_options
+from fofoca_cli.sim.period import selection_options
 from fofoca_cli.sim.progress import check_writable, open_result
 from fofoca_cli.sim.scenario_files import Inputs, read_inputs
 from fofoca_cli.support import connect
@@ -70,7 +70,7 @@ TEXT_WIDTH = 110
 @click.option("--down", type=click.IntRange(0, 1000), default=0, metavar="N",
               help="Keep all service replicas running while N nodes are down.")  # fmt: skip
 @change_options(without=["remove", "growth", "failures"])
-@period_options
+@selection_options
 @click.option("--model", type=click.Choice(["auto", "plain", "capacity", "calibrated"]), default="auto",
               show_default=True, help="Model of waiting. `auto` starts from the recorded waits.")  # fmt: skip
 @click.option("--replays", type=click.IntRange(1, 100_000), metavar="N",

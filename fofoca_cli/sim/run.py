@@ -34,7 +34,7 @@ from fofoca_cli.sim.inputs import (
     strict_option,
 )
 from fofoca_cli.sim.overcommit import PodOptions, read_scenario_failures
-from fofoca_cli.sim.period import period_options, select_period
+from fofoca_cli.sim.period import EVERYTHING, Selection, select_history, selection_options
 from fofoca_cli.sim.progress import check_writable, open_result, watching
 from fofoca_cli.support import exit_codes as failures
 from fofoca_cli.support.exit_codes import CommandError
@@ -70,6 +70,7 @@ BATCH_OPTIONS = (
     "faster",
     "since",
     "until",
+    "ignored",
 )
 HOMES_OPTIONS = ("gossip", "loss", "faster")
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
@@ -92,7 +93,7 @@ SHARED_OPTIONS = ("seed", "failures", "overcommit")
               help="The agents' placement policy. For pods, repeat it to compare several.")  # fmt: skip
 @click.option("--clairvoyant", is_flag=True, help="Plan with the true run times instead of the users' estimates.")
 @filter_option
-@period_options
+@selection_options
 @click.option("--homes", type=click.IntRange(1, NODE_NUMBER_MAX), metavar="N",
               help="Simulate complete agents instead of a central planner, and submit jobs to N home nodes in "
                    "turn.")  # fmt: skip
@@ -229,8 +230,7 @@ def _batch(
     failures: str | None = None,
     overcommit: str | None = None,
     placement: str | None = None,
-    since: str | None = None,
-    until: str | None = None,
+    selection: Selection = EVERYTHING,
     **files: str | None,
 ) -> bool:
     if trace is None:
@@ -246,11 +246,11 @@ def _batch(
     queue_findings = Findings(settings or trace) if description is None else description.findings
     if description is None:
         rules = read_settings(settings)
-        source = select_period(read_trace(processors or 0), since, until)
+        source = select_history(read_trace(processors or 0), selection)
         scenario = Scenario(source, settings=applicable_settings(source, rules, queue_findings, on_nodes=False))
     else:
         source = read_trace(description.batch_nodes().processors, slurm=description.slurm)
-        source = select_period(source, since, until)
+        source = select_history(source, selection)
         scenario = description.scenario(source)
     print_findings(source.bad, rows="jobs")
     outages, failure_findings = read_scenario_failures(scenario, failures, seed)

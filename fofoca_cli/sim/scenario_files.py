@@ -13,7 +13,7 @@ from fofoca_cli.sim.agents_policy import (
 from fofoca_cli.sim.changes import Changes, Study, begin_study
 from fofoca_cli.sim.cluster_files import LIVE, ClusterFiles, parse_files
 from fofoca_cli.sim.inputs import ANY_SIZE, print_findings
-from fofoca_cli.sim.period import select_period
+from fofoca_cli.sim.period import EVERYTHING, Selection, select_history
 from fofoca_cli.sim.progress import open_result
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
@@ -76,8 +76,7 @@ def read_inputs(
     needs_history: bool = True,
     changes: Changes | None = None,
     offers: Sequence[Offer] = (),
-    since: str | None = None,
-    until: str | None = None,
+    selection: Selection = EVERYTHING,
 ) -> Inputs:
     """Read the inputs. Without a trace and without `needs_history`, a snapshot file stands for its services alone."""
     description = load_description(files)
@@ -100,7 +99,7 @@ def read_inputs(
         source = _history(finished or (), live, strict)
     study = begin_study(description, changes or {}, offers=offers)
     live_history = (live, finished) if live and finished is not None else None
-    return _inputs(study, select_period(source, since, until), live_history)
+    return _inputs(study, select_history(source, selection), live_history)
 
 
 def _inputs(study: Study, source: BatchTrace, live_history: tuple[Live, Sequence[EndedTask]] | None) -> Inputs:

@@ -14,7 +14,7 @@ from fofoca_cli.output import print_json, print_table
 from fofoca_cli.sim.agents_policy import print_validation, record_rejected_jobs
 from fofoca_cli.sim.changes import Changes, Study, begin_study, change_options, describe_changes
 from fofoca_cli.sim.inputs import findings_document, format_findings, print_findings, strict_option
-from fofoca_cli.sim.period import period_options, select_period
+from fofoca_cli.sim.period import Selection, select_history, selection_options
 from fofoca_cli.sim.progress import check_writable, open_result, watching, with_count
 from fofoca_cli.support import exit_codes as failures
 from fofoca_cli.support.exit_codes import CommandError
@@ -50,7 +50,7 @@ lazy from sim.traces.batch_trace import BatchTrace
                    "can "
                    "read.")  # fmt: skip
 @change_options()
-@period_options
+@selection_options
 @strict_option
 @click.option("--json", "as_json", is_flag=True, help="Print the wait times as JSON.")
 @click.option("--report", metavar="OUT.html", help="Write an HTML report with tables and plots.")
@@ -64,8 +64,7 @@ def site(
     as_json: bool,
     report: str | None,
     changes: Changes,
-    since: str | None,
-    until: str | None,
+    selection: Selection,
 ) -> None:
     """Convert a slurm.conf to a cluster file and settings, and list the directives that were not imported.
 
@@ -79,7 +78,7 @@ def site(
     """
     if report is not None and dump is None:
         raise CommandError("--report can only be used with --sacct.")
-    if dump is None and (changes or since or until):
+    if dump is None and (changes or any(selection)):
         raise CommandError("Changes and periods apply to a replay, and not to the import. Add --sacct DUMP.")
     check_writable("--report", report)
     slurm_site = import_site(conf, assoc, qos)
@@ -91,7 +90,7 @@ def site(
     if dump is None:
         return
     source = read_batch(dump, description.nodes.processors, strict=strict, slurm=description.slurm)
-    if not _replay(slurm_site, study, select_period(source, since, until), as_json=as_json, report=report):
+    if not _replay(slurm_site, study, select_history(source, selection), as_json=as_json, report=report):
         raise CommandError("The replay was interrupted, so the results are partial.", failures.INTERRUPTED)
 
 

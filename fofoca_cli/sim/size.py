@@ -30,7 +30,7 @@ from fofoca_cli.sim.inputs import (
     print_findings,
     strict_option,
 )
-from fofoca_cli.sim.period import period_options, select_period
+from fofoca_cli.sim.period import Selection, select_history, selection_options
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
 lazy from fofoca_cli.sim.description import Description
@@ -97,7 +97,7 @@ class _Problem(NamedTuple):
     help="Policy, as in `fofoca sim run`. For TRACE, only fofoca with --node-type counts memory and GPUs.  "
          "[default: fofoca if TRACE needs it, otherwise easy; best-fit for --pods]")  # fmt: skip
 @change_options(without=["add", "remove", "failures", "share-gpus"])
-@period_options
+@selection_options
 @click.option("--pods", metavar="PODS.csv", help="Tasks with arrival and departure times, instead of a batch trace.")
 @mapping_option
 @click.option("--resamples", type=click.IntRange(0, 1000), default=10, show_default=True,
@@ -112,8 +112,7 @@ def size(
     type_texts: Sequence[str],
     policy: str | None,
     changes: Changes,
-    since: str | None,
-    until: str | None,
+    selection: Selection,
     pods: str | None,
     mapping: str | None,
     resamples: int,
@@ -149,7 +148,7 @@ def size(
     if not type_texts and (pods or study.proposed.config != today.config or "placement" in changes):
         raise CommandError("Pods, overcommit and placement need nodes. Add --node-type, such as a:cpu=64,memory=256G.")
     if pods:
-        if since or until or changes.keys() - {"overcommit", "placement"}:
+        if any(selection) or changes.keys() - {"overcommit", "placement"}:
             raise CommandError("With --pods, you can change only overcommit and placement, and select no period.")
         if strong == "strong":
             raise CommandError("--filter can only be used with TRACE.")
@@ -159,7 +158,7 @@ def size(
         problem = _pods(study, *read_tasks(pods, mapping, strict), policy, types, resamples)
     else:
         source = read_batch(trace or "", ANY_SIZE, strong == "strong", strict, mapping, slurm=today.slurm)
-        problem = _batch(study, select_period(source, since, until), policy, types, resamples)
+        problem = _batch(study, select_history(source, selection), policy, types, resamples)
     if problem.has_groups:
         targets = [target._replace(figure=WORST.get(target.figure, target.figure)) for target in targets]
     result = _search(problem, types, targets, confidence, resamples + 1, as_json)

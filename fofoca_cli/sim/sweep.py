@@ -29,6 +29,7 @@ from fofoca_cli.sim.inputs import (
     strict_option,
 )
 from fofoca_cli.sim.overcommit import parse_ratios, read_usage
+from fofoca_cli.sim.period import select_history, selection_options
 from fofoca_cli.sim.progress import check_writable, with_count
 from fofoca_cli.support import exit_codes
 from fofoca_cli.support.exit_codes import CommandError
@@ -80,6 +81,7 @@ class _Grid(NamedTuple):
 @mapping_option
 @click.option("--resamples", type=click.IntRange(0, 1000), default=0, show_default=True,
     help="Number of additional inputs, created by resampling the trace's days.")  # fmt: skip
+@selection_options
 @filter_option
 @strict_option
 @click.option(
@@ -124,6 +126,8 @@ def _check_options(options: Mapping[str, Any]) -> Findings:
     """Print and return a note for each option that is ignored or that the user may have misread."""
     if (options["trace"] is None) == (options["pods"] is None):
         raise CommandError("Specify exactly one of TRACE and --pods.")
+    if options["pods"] and any(options["selection"]):
+        raise CommandError("--since, --until and --ignore-resource apply only to a TRACE. Remove them.")
     if options["files"].cluster == LIVE:
         raise CommandError("A sweep cannot resume on a cluster that changes. Use a file from `fofoca sim snapshot`.")
     findings = Findings("options")
@@ -177,6 +181,7 @@ def _batch(
         }
     reading = options["strong"] == "strong", options["strict"], options["mapping"]
     source = read_batch(trace, max(sizes, default=0), *reading, slurm=side.slurm if side else NO_RULES)
+    source = select_history(source, options["selection"])
     sizes = sizes or {source.processors: source.processors}
     findings = [source.bad, side.findings] if side else [source.bad]
     if side:
@@ -220,6 +225,7 @@ def _batch(
         "processors": list(sizes),
         "clairvoyant": {"no": [False], "yes": [True], "both": [False, True]}[options["clairvoyant"]],
     }
+    axes |= {name: [value] for name in ("since", "until") if (value := getattr(options["selection"], name))}
     metrics: Sequence[str] = BATCH_METRICS
     if ratios:  # Other sweeps keep their parameters, so that their result files resume.
         axes["overcommit"] = ratios

@@ -22,7 +22,7 @@ from fofoca_cli.sim.changes import (
 )
 from fofoca_cli.sim.cluster_files import parse_files
 from fofoca_cli.sim.inputs import json_option
-from fofoca_cli.sim.period import period_options
+from fofoca_cli.sim.period import Selection, selection_options
 from fofoca_cli.sim.progress import watching
 from fofoca_cli.sim.what_if_history import NODE_CHANGES, PastJobs, print_history, read_history, replay_history
 from fofoca_cli.support import connect
@@ -62,15 +62,14 @@ SOON_S = 10.0
 @click.option("--horizon", default="7d", show_default=True, metavar="TIME", help="Maximum time to simulate.")
 @click.option("--history", metavar="TRACE",
               help="Also replay past jobs with and without the changes, and validate the replay.")  # fmt: skip
-@period_options
+@selection_options
 @json_option
 @connect.connection_options
 def what_if(
     file: str | None,
     drains: tuple[str, ...],
     changes: Changes,
-    since: str | None,
-    until: str | None,
+    selection: Selection,
     types: tuple[str, ...],
     cluster: str | None,
     job_files: tuple[str, ...],
@@ -89,7 +88,7 @@ def what_if(
     fofoca sim what-if --remove n2 --add 4xbig --node-type big:cpu=64,memory=256G --job JOBS.json
     fofoca sim snapshot -o live.json; fofoca sim what-if --snapshot live.json --overcommit 1:2
     """
-    _check_options(changes, types, history, since, until)
+    _check_options(changes, types, history, selection)
     if job_files and "submit-rule" in changes:
         raise CommandError("--submit-rule applies only to past jobs, not to those of --job. Remove one of the options.")
     node_types = {node_type.name: node_type for node_type in map(read_node_type, types)}
@@ -104,7 +103,7 @@ def what_if(
         owner=owner,
     )
     horizon_s = parse_duration(horizon, "--horizon")
-    baseline = None if history is None else read_history(history, snapshot, since, until)
+    baseline = None if history is None else read_history(history, snapshot, selection)
     with watching("what if", round(horizon_s)) as watch:
         comparison = planning.what_if(snapshot, planned, horizon_s, lambda now_s, _end_s: watch(round(now_s), now_s))
     assumed = list(planning.list_assumptions(snapshot, planned))
@@ -131,12 +130,12 @@ def what_if(
 # --- Options
 
 
-def _check_options(
-    changes: Changes, types: Sequence[str], history: str | None, since: str | None, until: str | None
-) -> None:
+def _check_options(changes: Changes, types: Sequence[str], history: str | None, selection: Selection) -> None:
     past_options = [name for name in changes if KINDS[name].on_scenario and name not in NODE_CHANGES]
-    if history is None and (past_options or since or until):
-        option = next(iter(past_options), "since" if since else "until")
+    if history is None and (past_options or any(selection)):
+        option = next(
+            iter(past_options), "since" if selection.since else "until" if selection.until else "ignore-resource"
+        )
         raise CommandError(f"--{option} applies only to past jobs. Add --history TRACE.")
     if types and "add" not in changes:
         raise CommandError("--node-type has no effect without --add. Add nodes of this type with --add COUNTxTYPE.")

@@ -9,7 +9,7 @@ from fofoca_cli.progress import progress_line
 from fofoca_cli.sim.agents_policy import print_validation
 from fofoca_cli.sim.changes import Study
 from fofoca_cli.sim.inputs import ANY_SIZE, findings_document, print_findings
-from fofoca_cli.sim.period import select_period
+from fofoca_cli.sim.period import EVERYTHING, Selection, select_history
 from fofoca_cli.sim.plan import PROGRESS_S
 from fofoca_cli.sim.scenario_files import note_queue_assumptions
 lazy from fofoca_cli.sim.loader import describe_live
@@ -33,9 +33,9 @@ class PastJobs(NamedTuple):
     document: dict[str, Any]
 
 
-def read_history(path: str, live: Live, since: str | None = None, until: str | None = None) -> Scenario:
+def read_history(path: str, live: Live, selection: Selection = EVERYTHING) -> Scenario:
     """Return the scenario of a batch trace on the snapshot's nodes and settings."""
-    source = select_period(read_batch(path, ANY_SIZE), since, until)
+    source = select_history(read_batch(path, ANY_SIZE), selection)
     scenario = describe_live(live, source.bad).scenario(source)
     note_queue_assumptions(scenario)
     source.bad.check_share()

@@ -233,7 +233,8 @@ class Scenario(NamedTuple):
         default = self.default_partition
         counts = Counter[tuple[str, str]]()
         for job in self.source.workload.details:
-            request = job.ignored or ("parts of GPUs" if job.gpu_milli and "job.gpu_milli" not in honours else "")
+            parts = "parts of GPUs" if job.gpu_milli and "job.gpu_milli" not in honours else ""
+            request = " and ".join(job.ignored) or parts
             if request or (job.gpus and "job.gpus" not in honours):
                 counts[job.partition or default, request or "GPUs"] += 1
         return {

@@ -48,7 +48,8 @@ REMEDIES = {
     "history": "Export a longer history, or lower --confidence.",
     "budget": "Raise --budget, or relax a target.",
     "other_offers": "Change the settings, offer other node types, or relax a target.",
-    "requests": "Remove the rows of those jobs from the history, and the nodes that only they use from the cluster.",
+    "requests": "If no job waits for that resource, name it with --ignore-resource. Otherwise, remove the rows of "
+    "those jobs from the history, and the nodes that only they use from the cluster.",
     "cluster": "Check that the nodes, partitions and limits are those that applied during the history.",
     "nodes": "Describe the nodes with --node-type or --cluster, and use --policy fofoca.",
     "simulated_changes": "Leave out the changes that cannot be simulated.",

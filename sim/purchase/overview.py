@@ -169,7 +169,7 @@ def _rows(plan: PurchasePlan) -> dict[str, Option]:
         for level, option in reversed(list(plan.chances.purchases.items())):
             is_new = all(option.purchase.add != other.purchase.add for other in shown.values())
             if is_new and (option.chance or 0.0) >= level - ROUNDING:
-                shown[f"{level:.0%} option"] = option
+                shown[f"at least {level:.0%}"] = option
         options = dict(sorted(shown.items(), key=lambda pair: pair[1].purchase.cost))
         if SPREADSHEET in plan.options:
             options[SPREADSHEET] = plan.options[SPREADSHEET]

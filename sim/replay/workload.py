@@ -67,8 +67,8 @@ class Details(NamedTuple):
     """The size of that part, if the job requests it by memory. `gpu_milli` applies where a GPU's size is unknown."""
     gpu_is_open: bool = False
     """Whether the part shares its GPU with other users' parts even if its partition does not allow that."""
-    ignored: str = ""
-    """A request that no replay can honour, such as `gres/mps`."""
+    ignored: tuple[str, ...] = ()
+    """The requests that no replay can honour, such as `gres/mps`."""
 
     @property
     def gpu_amount(self) -> float:
@@ -80,7 +80,7 @@ class Details(NamedTuple):
         milli = max(1, math.floor(amount * WHOLE_MILLI + 1e-6)) if amount else 0  # Three thirds must fit on one GPU.
         gpus = math.ceil(milli / WHOLE_MILLI)
         if milli % WHOLE_MILLI and (gpus > 1 or self.nodes > 1):
-            return self._replace(gpus=gpus, ignored="fractions of several GPUs")
+            return self._replace(gpus=gpus, ignored=(*self.ignored, "fractions of several GPUs"))
         return self._replace(gpus=gpus, gpu_milli=milli % WHOLE_MILLI, gpu_is_open=0 < milli < WHOLE_MILLI)
 
 

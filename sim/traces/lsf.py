@@ -86,7 +86,7 @@ def _with_reserved(details: Details, findings: Findings, requirement: str, tasks
         if name == "mem":
             details = details._replace(memory_mib=ceil(float(amount) * unit_mib(unit or "M") * multiplier))
         elif name == "ngpus_shared":  # Any number of such jobs can run on one GPU.
-            details = details._replace(ignored=name)
+            details = details._replace(ignored=(name,))
         else:
             details = details.with_gpus(float(amount) * multiplier)
     return details

@@ -593,7 +593,7 @@ class _JobParser:
         )
         part, part_mib = (_measurement(read, row) for read in (values.gpu_part, values.gpu_part_memory))
         if part_mib and not part:
-            return details._replace(ignored="parts of GPUs of unknown size")
+            return details._replace(ignored=("parts of GPUs of unknown size",))
         if part or gpus:
             details = details._replace(gpu_model=model.lower(), gpu_memory_mib=ceil(part_mib or 0))
         return details.with_gpus(part)._replace(gpu_is_open=False) if part else details.with_gpus(gpus)

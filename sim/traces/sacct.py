@@ -439,7 +439,7 @@ class _Reader:
             details = self._with_gpus(details, resources, self._cell(row, "requested"))
         for name in _OTHER_TRES.findall(resources):
             self._findings.assume(f"the resource {name} of jobs is ignored")
-            details = details._replace(ignored=name)
+            details = details._replace(ignored=(*details.ignored, name))
         return details
 
     def _with_gpus(self, details: Details, allocated: str, requested: str) -> Details:
@@ -452,12 +452,12 @@ class _Reader:
         models = {kind.lower() for kind, _ in pattern.findall(requested) if kind}
         models = models or set(filter(SLICE.fullmatch, counts))
         if len(models) > 1:
-            details = details._replace(ignored="several GPU models at once")
+            details = details._replace(ignored=("several GPU models at once",))
         if pattern is _SHARDS:
             if details.partition not in self._shards_per_gpu:
                 reason = "the slurm.conf is missing, or its GPUs in the jobs' partition differ in their shards"
                 self._findings.assume(f"the resource gres/shard of jobs is ignored, because {reason}")
-                return details._replace(ignored="gres/shard")
+                return details._replace(ignored=(*details.ignored, "gres/shard"))
             amount /= self._shards_per_gpu[details.partition]
         return details._replace(gpu_model=models.pop() if len(models) == 1 else "").with_gpus(amount)
 

@@ -98,7 +98,8 @@ def test_few_unexplained_waits_above_a_target_prevent_advice(fofoca: Fofoca, wai
     write(quiet_cpu_jobs() * 2, [job("gpu", day * DAY_S, wait_s, 600, "cpu=1,gres/gpu=1") for day in range(3)])
     code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
     assert (code, plan["today"]["waits"]["p95_wait_s"]) == (2, 0)
-    assert run(fofoca, f"{COMPARE} --add 1xg1")[0] == (2 if wait_s > DAY_S else 0)
+    headline = run(fofoca, f"{COMPARE} --add 1xg1")[1]["headline"]
+    assert ("unreliable for partition gpu" in headline) == (wait_s > DAY_S)
 
 
 @pytest.mark.parametrize(
@@ -205,6 +206,24 @@ def test_no_model_overrides_ignored_demand(fofoca: Fofoca, tres: str) -> None:
     write(quiet_cpu_jobs(), [job("gpu", 0, None, 8 * HOUR_S, tres) for _ in range(4)])
     code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h --model plain")
     assert (code, plan["verdict"]) == (2, "cannot_tell")
+
+
+@pytest.mark.parametrize("command", [f"{PLAN} --target p95_wait<4h", f"{COMPARE} --add 1xc1"])
+def test_user_can_declare_that_no_job_waits_for_a_resource(fofoca: Fofoca, command: str) -> None:
+    tres = "cpu=1,gres/gpu=1,gres/tmpdisk=10G,gres/nic=1"
+    write(quiet_cpu_jobs(), [job("gpu", 0, 0, HOUR_S, tres), job("gpu", 3 * DAY_S, None, HOUR_S, tres)])
+    code, result = run(fofoca, f"{command} --ignore-resource gres/nic")
+    assert code == 2
+    assert "for gres/tmpdisk. If no job waits for that resource, name it with --ignore-resource." in result["headline"]
+    assert run(fofoca, f"{command} --ignore-resource gres/nic --ignore-resource gres/tmpdisk")[0] == 0
+    assert "Use one of gres/nic, gres/tmpdisk." in fofoca("sim", *command.split(), "--ignore-resource", "nic").err
+
+
+def test_sweep_resumes_only_with_the_same_period(fofoca: Fofoca) -> None:
+    write(row.replace("cpu=16", "cpu=16,gres/nic=1") for row in quiet_cpu_jobs())
+    command = "sweep dump --cluster slurm.conf --out sweep.jsonl --processes 1 --ignore-resource gres/nic"
+    results = [run(fofoca, f"{command} {period}") for period in ("", "--since 1d")]
+    assert [(code, rows[0]["figures"]["jobs"] < 100) for code, rows in results] == [(0, False), (0, True)]
 
 
 # --- Overcommit

@@ -84,7 +84,7 @@ def test_plan_offers_the_purchases_that_the_benchmark_scores():
     assert {option["level"]: (option["add"]["cpu"],) for option in purchases} == advice.by_chance
     assert plan.recommendation.add == purchases[1]["add"]
     labels = [row[0] for row in overview(plan)[0].rows]
-    assert labels == ["minimum", "50% option", "recommended", "90% option", "spreadsheet"]
+    assert labels == ["minimum", "at least 50%", "recommended", "at least 90%", "spreadsheet"]
     minimum = plan.document()["minimum"]
     assert minimum["add"] == sim.plan_purchase(site(), request(confidence=0)).recommendation.add
     assert f"their smaller margin saves {plan.chances.saving:g}." in first_section(plan)
