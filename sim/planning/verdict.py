@@ -380,10 +380,11 @@ def describe_pessimistic(comparison: ClusterComparison) -> list[str]:
     costs = worst.after.costs
     premises = ["CPU demand comes in bursts and memory peaks last the whole run"] * worst.future.overcommits
     premises += ["jobs on one GPU always delay each other"] * worst.future.shares_gpus
+    before, after = comparison.figures["mean_finish_s"].before, worst.figures["mean_finish_s"].after
     evictions = f", with {costs.evictions:,} {pluralize('eviction', costs.evictions)}" if costs.evictions else ""
     sentences = [
         f"In a pessimistic replay, where {' and '.join(premises)}, the mean time "
-        f"to finish is {format_wait(worst.figures['mean_finish_s'].after)}{evictions}.",
+        f"to finish is {format_wait(after)}{evictions}, against {format_wait(before)} before.",
         *worst.lost.sentences("That replay")[:1],
     ]
     if partial := sum(isinstance(usage, PartialUsage) for usage in work.usage):

@@ -26,9 +26,8 @@ from sim.replay.jobs import AGENTS, Schedule
 from sim.results.lost_work import cpu_use
 from sim.text_files import Findings
 
-CAUTIOUS = 1.25
-BOLD = 2
-"""The factors by which the overcommit ratios rise."""
+FACTORS = (2, 1.5, 1.25)
+"""The factors by which the CPU ratio rises. Memory gets only the last one."""
 
 
 def find_alternatives(study: Study, fleet: Fleet, margin: float | None) -> list[Alternative]:
@@ -87,11 +86,9 @@ def _savings(scenario: Scenario, loads: Sequence[Load]) -> Iterator[list[tuple[s
         load.partition: load.resource for load in sorted(loads, key=lambda load: load.share)
     }.values() or RESOURCES
     if (use := cpu_use(scenario.source.workload)) is not None:
-        yield [
-            _overcommit(scenario, "CPU", factor) for factor in (BOLD, CAUTIOUS) if factor * use < 1 and CPU in scarcest
-        ]
+        yield [_overcommit(scenario, "CPU", factor) for factor in FACTORS if factor * use < 1 and CPU in scarcest]
         if scenario.source.knows_memory and MEMORY in scarcest:
-            yield [_overcommit(scenario, MEMORY, CAUTIOUS)]
+            yield [_overcommit(scenario, MEMORY, FACTORS[-1])]
 
 
 def _overcommit(scenario: Scenario, label: str, factor: float) -> tuple[str, Scenario]:

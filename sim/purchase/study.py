@@ -40,6 +40,8 @@ SAMPLED_JOBS = 100_000
 LONG_TOLERANCE = 0.05
 """The share of the cost below which a saving is not worth more replays of a long history."""
 DRAWS_MAX = 9
+SLOW_DRAWS_MAX = 3
+"""Jobs that slow each other down need the agents' queue, which is several times slower."""
 DRAWN_JOBS = 6000
 """The number of jobs in all draws together. A long history needs fewer draws, because its jobs average out."""
 POOL_SPEEDUP = 3
@@ -127,6 +129,8 @@ class Study:
         """Return a trial with draws of the grown jobs. Together, the draws copy each job about equally often."""
         work = future.scenario.source.workload
         is_random = len(work) and (any(future.growth.values()) or self.failures is not None)
+        if self.proposed.has_contention:
+            draws_max = min(draws_max, SLOW_DRAWS_MAX)
         count = min(draws_max, self._draws) if is_random else 1
         draws = []
         for index in range(count):

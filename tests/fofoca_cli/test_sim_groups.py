@@ -98,8 +98,7 @@ def test_few_unexplained_waits_above_a_target_prevent_advice(fofoca: Fofoca, wai
     write(quiet_cpu_jobs() * 2, [job("gpu", day * DAY_S, wait_s, 600, "cpu=1,gres/gpu=1") for day in range(3)])
     code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
     assert (code, plan["today"]["waits"]["p95_wait_s"]) == (2, 0)
-    headline = run(fofoca, f"{COMPARE} --add 1xg1")[1]["headline"]
-    assert ("unreliable for partition gpu" in headline) == (wait_s > DAY_S)
+    assert ("gpu" in plan["validation"]["groups"]) == (wait_s > DAY_S)
 
 
 @pytest.mark.parametrize(
@@ -319,6 +318,21 @@ def test_plan_lists_overcommit_and_smaller_requests(fofoca: Fofoca) -> None:
     still_needed = {other["change"]: other["purchase"] and other["purchase"]["add"] for other in plan["alternatives"]}
     assert plan["recommendation"]["add"] == {"cpu": 3}
     assert (still_needed["Have users request what they use"], still_needed["Overcommit CPU by 2"]) == ({}, {"cpu": 1})
+
+
+def test_plan_tries_the_ratio_that_overcommit_advises(fofoca: Fofoca) -> None:
+    write(row.replace("cpu=32", "cpu=16") for row in idle_cpu_jobs(share=0.275))
+    Path("slurm.conf").write_text(NODES.replace("CPUs=32", "CPUs=22") + PARTITIONS)
+    _, plan = run(fofoca, f"{PLAN} --target max_wait<1m")
+    assert "Overcommit CPU by 1.5" in [other["change"] for other in plan["alternatives"]]
+
+
+def test_plan_replays_fewer_draws_with_the_slow_queue(fofoca: Fofoca) -> None:
+    write(idle_cpu_jobs())
+    command = f"plan dump slurm.conf {OFFERS} --target max_wait<9h --growth 10% --replays 1"
+    plans = [run(fofoca, f"{command} {change}")[1] for change in ("", "--overcommit 1.25:1")]
+    fast, slow = (plan["recommendation"]["confidence"]["drawn"]["tried"] for plan in plans)
+    assert fast == 3 * slow > 0
 
 
 # --- An unrelated partition

@@ -34,7 +34,7 @@ def test_idle_jobs_get_the_most_cautious_of_the_fastest_ratios(tmp_path: Path) -
     assert advise(tmp_path, "00:20:00").splitlines()[0] == (
         'This site should use overcommit = "auto", which shortens the mean time from submission to finish from 80 min '
         "to 60 min. In a pessimistic replay, where CPU demand comes in bursts and memory peaks last the whole run, the "
-        "mean time to finish is 74 min."
+        "mean time to finish is 74 min, against 80 min before."
     )
 
 

@@ -15,6 +15,7 @@ import sim
 from fofoca_cli.sim.scenario_files import read_scenario
 from fofoca_cli.slurm.site_import.slurm_conf import read_slurm_conf
 from node.base.errors import InvalidValue
+from sim.planning.trials import worst_waits
 from sim.purchase.growth import grow
 from sim.purchase.summary import summary
 from sim.traces.batch import read_batch
@@ -191,8 +192,8 @@ def test_plan_matches_exhaustive_search_on_a_mixed_site() -> None:
 
     def meets(counts: tuple[int, ...]) -> bool:
         added = (offer.node.with_count(count) for offer, count in zip(offers, counts, strict=True))
-        result = sim.summarise(today.with_size(sim.Cluster((sim.NodeType("old", 16, "64G", 2), *added))).replay())
-        return result.jobs == 80 and result.p95_wait_s < 1200
+        schedule = today.with_size(sim.Cluster((sim.NodeType("old", 16, "64G", 2), *added))).replay()
+        return sim.summarise(schedule).jobs == 80 and worst_waits(schedule)["worst_p95_wait_s"] < 1200
 
     fleets = sorted((9 * a + 14 * b + 20 * c, (a, b, c)) for a, b, c in product(range(12), range(8), range(1, 6)))
     assert plan.recommendation.cost == next(cost for cost, counts in fleets if meets(counts))
