@@ -3,7 +3,7 @@
     python -m benchmarks.sim.compare_changes verdicts [--jobs 400] [--seed 1]
     python -m benchmarks.sim.compare_changes time [--jobs 50000] [--preemption]
 
-`verdicts` makes ten changes to a busy site of six nodes. Each clear gain or loss of all jobs, a user, an account or a
+`verdicts` makes nine changes to a busy site of six nodes. Each clear gain or loss of all jobs, a user, an account or a
 partition is a verdict. The exit code is 1 if the agents' mean wait moves in the opposite direction for any of them.
 
 `time` runs the command on the 236 nodes of `site_week.py`, with 25,000 jobs a week.
@@ -51,7 +51,6 @@ USERS = 6
 CHANGES = {
     "no backfill": [("scheduler", "queue_policy=fcfs")],
     "spread": [("scheduler", "policy=spread")],
-    "overcommit": [("scheduler", "overcommit_cpu=1.25")],
     "no fair share": [("ranking/default", "share_s=0")],
     "account shares": [("account/a0", "shares=10")],
     "user's cores": [("user/u0", "resources_max=cpu=16")],

@@ -59,20 +59,8 @@ lazy from sim.traces.batch_trace import BatchTrace
 lazy from sim.traces.swf import write_swf
 
 # Options that apply to only one of the two kinds of trace.
-BATCH_OPTIONS = (
-    "processors",
-    "clairvoyant",
-    "strong",
-    "schedule",
-    "homes",
-    "gossip",
-    "loss",
-    "faster",
-    "since",
-    "until",
-    "ignored",
-)
 HOMES_OPTIONS = ("gossip", "loss", "faster")
+BATCH_OPTIONS = ("processors", "clairvoyant", "strong", "schedule", "homes", *HOMES_OPTIONS, *Selection._fields)
 NODE_OPTIONS = ("arrivals", "seed", "seeds", "overcommit", "usage", "failures", "days")
 GOSSIP_S_MAX = 3600.0
 Placements = Sequence[dict[int, tuple[str, ...]]]
@@ -168,9 +156,9 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
         inapplicable = tuple(name for name in inapplicable if name not in SHARED_OPTIONS)
     for name in inapplicable:
         if context.get_parameter_source(name) is click.core.ParameterSource.COMMANDLINE:
-            option = "filter" if name == "strong" else name
+            option = {"strong": "filter", "ignored": "ignore-resource"}.get(name, name)
             raise CommandError(f"--{option} can only be used with {'TRACE' if places_pods else '--nodes and --pods'}.")
-        options.pop(name)
+        options.pop(name, None)
     if not places_pods and options["homes"] is None:
         _reject_homes_options(context, options)
     elif not places_pods and options["clairvoyant"]:
@@ -180,6 +168,7 @@ def _run(context: click.Context, trace: str | None, policies: tuple[str, ...], o
     policies = tuple(dict.fromkeys(policies))
     if not places_pods:
         return _batch(trace, policies, files, placement=_one_placement(placements), **options)
+    del options["selection"]
     policies += tuple(map(agents_policy, dict.fromkeys(placements)))
     if trace is not None or (nodes is None) == (cluster is None):
         raise CommandError("--pods requires exactly one of --nodes and --cluster, and cannot be combined with TRACE.")
