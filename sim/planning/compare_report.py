@@ -16,10 +16,10 @@ from sim.planning.compare import (
     common_waits,
     longest_delay_s,
 )
-from sim.planning.loads import Demand
+from sim.planning.loads import GPUS, HIGH_LOAD, Demand
 from sim.planning.scenario import Scenario
 from sim.planning.verdict import Verdict, count_jobs, verdict_of
-from sim.planning.waste import waste_of
+from sim.planning.waste import ALL, Use, Waste, waste_of
 from sim.replay.workload import Workload
 from sim.results.groups import ALL_JOBS
 from sim.results.lost_work import OVER_LIMIT
@@ -100,7 +100,7 @@ def status_advice(comparison: ClusterComparison, name: str) -> Advice:
     waste = waste_of(comparison.past)
     answer = waste.sentences() or ["The history has no measured usage, so the waste is unknown."]
     if top := max(loads, key=lambda load: load["before"], default=None):
-        answer.insert(0, f"The highest load is {top['before']:.0%} ({top['label']}).")
+        answer.insert(0, f"The highest load is {top['before']:.0%} ({top['label']}). {_shortage(top, waste)}")
     verdict = verdict_of(comparison)._replace(answer=answer)
     groups = {ALL_JOBS: comparison.figures, **comparison.partitions}
     rows = [
@@ -114,6 +114,18 @@ def status_advice(comparison: ClusterComparison, name: str) -> Advice:
     tables += map(Table._make, waste.tables())
     document = {"question": question, **comparison_document(comparison), "load": loads}
     return Advice(comparison, question, verdict, [f"Cluster: {name}\n", f"{question} {verdict.text}"], tables, document)
+
+
+def _shortage(load: Mapping[str, Any], waste: Waste) -> str:
+    if load["before"] < HIGH_LOAD:
+        return "The capacity suffices on average, so long waits come from bursts or limits."
+    uses = waste.groups.get(("partition", load["partition"]) if load["partition"] else ALL, {})
+    share = uses.get("gpu" if load["resource"] == GPUS else load["resource"], Use()).utilisation
+    if share is None:
+        return "That is a shortage, but the history does not show whether waste causes it."
+    if share * load["before"] < HIGH_LOAD:
+        return f"Waste causes this shortage, because without it the load would be {share * load['before']:.0%}."
+    return "That is a real shortage."
 
 
 def _loads(comparison: ClusterComparison) -> list[dict[str, Any]]:

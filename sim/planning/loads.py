@@ -17,6 +17,8 @@ from sim.replay.workload import DAY_S, Workload
 from sim.results.lost_work import cpu_use
 
 RESOURCES = CPU, MEMORY, GPUS = "cpu", "memory", "gpus"
+HIGH_LOAD = 0.8
+"""From this load, queues form even if jobs arrive evenly."""
 RESOURCE_LABELS = {CPU: "cores", MEMORY: "memory", GPUS: "GPUs"}
 BATCH = "batch"
 EVERY_ACCOUNT = ""

@@ -4,7 +4,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import field
 from typing import Any, NamedTuple
 
-from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, Load
+from sim.planning.loads import BATCH, CPU, GPUS, HIGH_LOAD, MEMORY, Load
 from sim.planning.verdict import CANNOT_TELL, Doubt, Verdict
 from sim.planning.waste import Waste
 from sim.purchase.backtest import Backtest
@@ -26,8 +26,6 @@ TARGETS_MISSED = "targets_missed"
 NONE = "none"
 OVERLOAD = "overload"
 BURSTS = "bursts"
-HIGH_LOAD = 0.8
-"""From this load, queues form even if jobs arrive evenly."""
 
 
 class Purchase(NamedTuple):

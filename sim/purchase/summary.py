@@ -2,7 +2,7 @@
 
 from datetime import UTC, datetime
 
-from sim.planning.loads import BATCH, CPU, GPUS, MEMORY, RESOURCE_LABELS
+from sim.planning.loads import BATCH, CPU, GPUS, HIGH_LOAD, MEMORY, RESOURCE_LABELS
 from sim.planning.verdict import CANNOT_TELL, Doubt, Verdict
 from sim.purchase.advice import LIKELY
 from sim.purchase.calibration import PLAIN
@@ -16,7 +16,6 @@ from sim.purchase.result import (
     BURSTS,
     BUY,
     BUY_NOTHING,
-    HIGH_LOAD,
     LOW_CONFIDENCE,
     OVERLOAD,
     TARGETS_MISSED,

@@ -225,6 +225,20 @@ def test_sweep_resumes_only_with_the_same_period(fofoca: Fofoca) -> None:
     assert [(code, rows[0]["figures"]["jobs"] < 100) for code, rows in results] == [(0, False), (0, True)]
 
 
+@pytest.mark.parametrize(
+    ("gap_s", "share", "answer"),
+    [
+        (2 * HOUR_S, 0.3, "The capacity suffices on average"),
+        (HOUR_S, 0.3, "Waste causes this shortage, because without it the load would be 30%."),
+        (HOUR_S, 0.95, "That is a real shortage."),
+        (HOUR_S, 0, "That is a shortage, but the history does not show whether waste causes it."),
+    ],
+)
+def test_compare_tells_a_shortage_from_waste(fofoca: Fofoca, gap_s: int, share: float, answer: str) -> None:
+    write(job("cpu", at_s, 0, HOUR_S, "cpu=32", core_s=share * 32 * HOUR_S) for at_s in range(0, 2 * DAY_S, gap_s))
+    assert answer in run(fofoca, COMPARE)[1]["headline"]
+
+
 # --- Overcommit
 
 
