@@ -1,8 +1,8 @@
 """Approximate the agents' queue at a fraction of its cost, for searches that replay a long trace many times.
 
 `FastQueue` applies the same settings, ranks, limits, best-fit placement, heads and backfilling as `AgentsQueue`. It
-breaks ties between nodes differently and updates fair share less often. Single jobs therefore start at other times, but
-the distribution of waits is nearly the same. `engines.py` lists the features that it honours.
+breaks ties between nodes differently, leaves no reserve for free GPUs, and updates fair share less often. Single jobs
+therefore start at other times, but the distribution of waits is nearly the same. `engines.py` lists what it honours.
 """
 
 from bisect import bisect_left, insort

@@ -196,7 +196,8 @@ def _nodes_and_configuration() -> Iterator[Case]:
     rows = [(0, 1000, 3, ANA), (5, 1500, 3, ANA), (10, 9000, 4, ANA), (20, 1000, 4, ANA), (30, 5000, 1, ANA)]
     planned = scenario_of(rows, TWO_NODES)._replace(queue_policy="conservative")
     yield Case("scheduler.reservations_max", planned, planned._replace(config=SchedulerConfig(reservations_max=1)))
-    packed = scenario_of([(0, 1000, 1, ANA), (10, 1000, 1, ANA), (20, 1000, 1, ANA), (30, 100, 4, ANA)], TWO_NODES)
+    no_gpus = Cluster((NodeType("n", cpu=4, memory="16G").with_count(2),))
+    packed = scenario_of([(0, 1000, 1, ANA), (10, 1000, 1, ANA), (20, 1000, 1, ANA), (30, 100, 4, ANA)], no_gpus)
     yield Case("scheduler.policy", packed, packed._replace(config=SchedulerConfig(policy="spread")))
     tied = packed._replace(config=SchedulerConfig(near_equal_permille=1000))
     yield Case("scheduler.near_equal_permille", packed, tied)

@@ -33,6 +33,7 @@ async def test_node_list_has_all_fields(cluster):
         "capacity": {"cpu_milli": 2000, "memory_bytes": 2 << 30},
         "allocatable": {"cpu_milli": 2000, "memory_bytes": 2 << 30},
         "committed": {"cpu_milli": 500, "memory_bytes": 1 << 30},
+        "committed_gpus": {},
         "used": {"cpu_milli": 0, "memory_bytes": 0},
         "overcommit": {"cpu": 0.25, "memory": 0.5},
         "permitted": {"cpu": 1.0, "memory": 1.0},
