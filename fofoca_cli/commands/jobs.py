@@ -41,9 +41,9 @@ from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
-from scheduler.model.gpu_usage import from_document
 from scheduler.model.ranges import index_ranges, ranges_contain
 from scheduler.model.reason_tags import is_out_of_memory
+lazy from scheduler.model.gpu_usage import from_document
 lazy from scheduler.model.resources import format_amount
 lazy from scheduler.model.spec.user import HOST_IMAGE
 
@@ -421,7 +421,7 @@ def _peak(task: TaskDocument) -> str:
 
 def _gpu_usage(task: TaskDocument) -> str:
     result = task.get("result")
-    return describe_gpus(from_document(result and result.get("gpu")), with_energy=False)
+    return describe_gpus(from_document(result["gpu"]), with_energy=False) if result and result.get("gpu") else ""
 
 
 def _row(task: TaskDocument) -> str:

@@ -16,7 +16,7 @@ from scheduler.model.allocated import count_gpus
 from scheduler.model.gpu_packing import gpu_room, needed_mib, needs_of, without_idle_gpus
 from scheduler.model.gpus import Dimension, part_of
 from scheduler.model.job import Constraint
-from scheduler.model.resources import Resources
+from scheduler.model.resources import WHOLE_NODE, Resources
 from scheduler.placement.custom_engine import CustomEngine
 from scheduler.placement.engine import NO_NODES, PlacementEngine, Rank
 from scheduler.placement.fit import fits
@@ -26,6 +26,8 @@ from scheduler.placement.score import Policy
 GPU_RESERVE_SHARE = 0.75
 """The default share of a node's CPU and memory that is reserved for its GPUs while all of them are free."""
 GPUS_MAX = 16
+UNUSED_NODES_MIN = 8
+UNUSED_SHARE_MIN = 0.1
 _UNAVAILABLE = Resources(cpu_milli=-1, memory_bytes=-1)
 
 
@@ -49,6 +51,15 @@ def _beside_gpu_reserve(node: Node, taken_gpus: int = 0) -> Resources:
     times = free_gpus if report.gpu_reserve else free_gpus * GPU_RESERVE_SHARE / gpus
     capacity -= Resources(int(reserve.cpu_milli * times), int(reserve.memory_bytes * times))
     return capacity if capacity.cpu_milli > 0 and room.idle >= taken_gpus else _UNAVAILABLE  # The index skips it.
+
+
+def _is_unused(node: Node) -> bool:
+    """Return whether a node has no task, and has only the default reserve."""
+    return node.free.get(WHOLE_NODE) > 0 and node.report is not None and node.report.gpu_reserve is None
+
+
+def _beside_reserve_in_use(node: Node, taken_gpus: int) -> Resources:
+    return _UNAVAILABLE if _is_unused(node) else _beside_gpu_reserve(node, taken_gpus)
 
 
 def _on_shared_gpus(capacity: Resources) -> Resources:
@@ -107,7 +118,12 @@ class StagedSearch:
         self._shared_gpus: dict[str, tuple[tuple[int, int], ...]] = {}
         """The `GpuRoom.shared` of the nodes that have any."""
         self._without_gpus = _Stage(self._unless_gpu_node)
-        self._beside_reserve = [_Stage(partial(_beside_gpu_reserve, taken_gpus=n)) for n in range(GPUS_MAX + 1)]
+        self._beside_reserve = {
+            (has_spare_nodes, gpus): _Stage(partial(capacity_of, taken_gpus=gpus))
+            for has_spare_nodes, capacity_of in ((True, _beside_gpu_reserve), (False, _beside_reserve_in_use))
+            for gpus in range(GPUS_MAX + 1)
+        }
+        self._unused_gpu_nodes: set[str] = set()
         self._on_shared_gpus = [
             _Stage(lambda node: _on_shared_gpus(_beside_gpu_reserve(node))),
             _Stage(lambda node: _on_shared_gpus(_within_headroom(node))),
@@ -129,7 +145,7 @@ class StagedSearch:
             stages.append(self._without_gpus)
         # 2. The CPU and memory that a node does not reserve for its free GPUs, which are useless without them.
         if len(self._gpu_nodes) > 1:
-            stages.append(self._beside_reserve[min(whole_gpus, GPUS_MAX)])
+            stages.append(self._beside_reserve[self._has_spare_nodes, min(whole_gpus, GPUS_MAX)])
         # 3. Any node with enough headroom.
         stages.append(self._with_headroom)
         # While hosts may sleep, each of stages 1 to 3 tries the hosts in use, and then the idle ones in a fixed order.
@@ -151,7 +167,7 @@ class StagedSearch:
         self._nodes[node.name] = node
         has_gpus = count_gpus(node.largest) > 0
         _set_member(self._gpu_nodes, node.name, has_gpus)
-        self._update_shared_gpus(node)
+        self._update_gpu_use(node)
         _set_member(self._limited_nodes, node.name, node.is_limited)
         self._cpu_job_stages = self._select_stages()
         self._main.update_node(node)
@@ -161,14 +177,23 @@ class StagedSearch:
     def update_free(self, node: Node) -> None:
         name = node.name
         if name in self._gpu_nodes:
-            self._update_shared_gpus(node)
+            self._update_gpu_use(node)
         if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
             self.update_node(node)
         self._main.update_free(node)
         for stage in self._created:
             stage.outdated[name] = node
 
-    def _update_shared_gpus(self, node: Node) -> None:
+    @property
+    def _has_spare_nodes(self) -> bool:
+        """Whether the reserve may send a task to an empty node. The last ones are saved for large jobs."""
+        return len(self._unused_gpu_nodes) > max(UNUSED_NODES_MIN, len(self._gpu_nodes) * UNUSED_SHARE_MIN)
+
+    def _update_gpu_use(self, node: Node) -> None:
+        had_spare_nodes = self._has_spare_nodes
+        _set_member(self._unused_gpu_nodes, node.name, node.name in self._gpu_nodes and _is_unused(node))
+        if had_spare_nodes != self._has_spare_nodes:
+            self._cpu_job_stages = self._select_stages()
         if shared := gpu_room(node.free.extra).shared:
             self._shared_gpus[node.name] = shared
         else:
@@ -181,6 +206,7 @@ class StagedSearch:
     def remove_node(self, name: str) -> None:
         self._nodes.pop(name, None)
         self._gpu_nodes.discard(name)
+        self._unused_gpu_nodes.discard(name)
         self._limited_nodes.discard(name)
         self._shared_gpus.pop(name, None)
         self._cpu_job_stages = self._select_stages()

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from scheduler.model.formatting import format_duration, format_size
-from scheduler.model.gpu_usage import GpuUsage, combine_measured, from_document
+lazy from scheduler.model.gpu_usage import GpuUsage, combine_measured, from_document
 
 MEMORY_SAVING_MIN = 256 << 20
 HEADROOM = 1.25
@@ -21,6 +21,9 @@ GPU_RUN_S_MIN = 60.0
 GPU_BUSY_MIN = 0.5
 """The utilization from which a job uses its GPUs well, and would be slowed by sharing them."""
 GPU_PART_MIN = 1 << 30
+
+type OptionalGpuUsage = GpuUsage | None
+"""A dataclass evaluates its annotations, which would trigger the lazy import."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -34,7 +37,7 @@ class JobUsage:
     longest_s: float
     has_success: bool
     """Whether a task ran to completion. Otherwise the run times do not show how much time the job needs."""
-    gpu: GpuUsage | None = None
+    gpu: OptionalGpuUsage = None
 
 
 def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
@@ -54,7 +57,9 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
         peak_bytes=max(attempt["memory_peak_bytes"] for attempt in attempts),
         longest_s=max(run_times_s),
         has_success=any(task["state"] == "succeeded" for task in tasks),
-        gpu=combine_measured(from_document(attempt.get("gpu")) for attempt in attempts),
+        gpu=combine_measured(from_document(attempt.get("gpu")) for attempt in attempts)
+        if any(attempt.get("gpu") for attempt in attempts)  # Commands import msgspec only for jobs with GPUs.
+        else None,
     )
 
 

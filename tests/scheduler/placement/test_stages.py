@@ -9,7 +9,7 @@ from scheduler.model.gpu_packing import describe_gpus
 from scheduler.model.gpus import Gpu, GpuNeed, with_gpu_need
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.report import Report
-from scheduler.model.resources import Resources
+from scheduler.model.resources import WHOLE, Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.engine import fit_count
 from scheduler.placement.memory_need import prefer_headroom
@@ -150,6 +150,17 @@ def test_tasks_leave_cpu_and_memory_for_free_gpus(request_):
 
 def test_tasks_within_the_share_of_their_gpus_fill_one_node():
     assert len(place_singly(view_of(gpu_node(), gpu_node()), with_gpus(4, 4, 1), 4)) == 1
+
+
+@pytest.mark.parametrize(("nodes", "used"), [(9, 1), (11, 3), (20, 4)])
+def test_default_reserve_spares_the_last_empty_nodes(nodes, used):
+    size = gpu_node(16)["capacity"] + WHOLE
+    view = view_of(*[{"capacity": size, "allocatable": size}] * nodes)
+    request = with_gpus(16, 1)
+    for task in range(4):
+        (name,) = view.place(request, (), 1, 0)
+        view.claim(task, name, view.occupied_by(name, request))
+    assert sum(bool(node.in_flight) for node in view.nodes()) == used
 
 
 def test_configured_reserve_replaces_the_default_one():
