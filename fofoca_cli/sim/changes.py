@@ -61,6 +61,7 @@ class Study(NamedTuple):
 
     def changed(self, scenario: Scenario) -> Scenario:
         """Apply the changes that `proposed` cannot express, such as growth, to a scenario on that cluster."""
+        scenario = scenario.succeeding(self.recorded.nodes)
         for name, kind in KINDS.items():
             if name in self.changes and kind.on_scenario is not None:
                 scenario = kind.on_scenario(scenario, self.changes[name], self)

@@ -4,6 +4,7 @@ import sys
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from math import inf
 from typing import Any, NamedTuple
 
 import click
@@ -158,7 +159,7 @@ def size(
         problem = _pods(study, *read_tasks(pods, mapping, strict), policy, types, resamples)
     else:
         source = read_batch(trace or "", ANY_SIZE, strong == "strong", strict, mapping, slurm=today.slurm)
-        problem = _batch(study, select_history(source, selection), policy, types, resamples)
+        problem = _batch(study, select_history(source, selection), policy, types, resamples, targets)
     if problem.has_groups:
         targets = [target._replace(figure=WORST.get(target.figure, target.figure)) for target in targets]
     result = _search(problem, types, targets, confidence, resamples + 1, as_json)
@@ -196,7 +197,14 @@ def _cluster(types: Sequence[NodeType], fleet: Sequence[int], side: Description)
     )
 
 
-def _batch(study: Study, source: BatchTrace, policy: str | None, types: Sequence[NodeType], resamples: int) -> _Problem:
+def _batch(
+    study: Study,
+    source: BatchTrace,
+    policy: str | None,
+    types: Sequence[NodeType],
+    resamples: int,
+    targets: Sequence[Target],
+) -> _Problem:
     on_nodes = types[0].name != PROCESSOR
     policy = _policy(study, source, policy, types)
 
@@ -208,7 +216,7 @@ def _batch(study: Study, source: BatchTrace, policy: str | None, types: Sequence
         settings = applicable_settings(source, without_nodes(side.settings, source.bad), source.bad, on_nodes=on_nodes)
         return Scenario(source, None, settings, policy, queue_policy=side.config.queue_policy, config=side.config)
 
-    past = without_fleet(study.recorded)
+    past = without_fleet(study.recorded).succeeding(study.recorded.nodes)
     future = study.changed(without_fleet(study.proposed))
     work = future.source.workload
     ample = [ample_count(future, kind, AMPLE) for kind in types]
@@ -216,6 +224,9 @@ def _batch(study: Study, source: BatchTrace, policy: str | None, types: Sequence
     print_findings(study.proposed.findings, source.bad, rows="jobs")
     recorded = study.past(source) if study.recorded.nodes.types else Scenario(source, policy="easy")
     validation = validate_recorded_cluster(recorded)
+    bound_s = min((target.bound for target in targets if target.figure in WORST), default=inf)
+    major = groups_of(source.workload, wait_s=bound_s)
+    validation = validation._replace(groups=tuple(pair for pair in validation.groups if pair[0] in major))
     # Every resample of one moment equals the trace.
     inputs = [resampled(future, number) for number in range(resamples + 1 if len(set(work.submit_s)) > 1 else 1)]
 

@@ -6,7 +6,7 @@ that selects an engine for these inputs, so the commands cannot disagree about t
 
 import dataclasses
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from math import ceil
 from operator import attrgetter
 from typing import NamedTuple
@@ -93,6 +93,8 @@ class Scenario(NamedTuple):
     """Whether overcommitted jobs have the worst usage that the history allows, as `contention.py` describes."""
     shares_gpus: bool = False
     """Whether jobs that ran alone have received parts of GPUs. Recorded parts already include their slowdown."""
+    former_models: frozenset[str] = frozenset()
+    """The GPU models that a change has removed. Their jobs still need them."""
 
     @property
     def processors(self) -> int:
@@ -109,7 +111,13 @@ class Scenario(NamedTuple):
         """The cluster's hosts, or one host per processor if there is no cluster."""
         if self.cluster is None:
             return [Host(f"n{number}", 1) for number in range(1, self.processors + 1)]
-        return hosts_of(self.cluster, self.source, with_devices=self._has_parts and self.engine is FOFOCA_QUEUE)
+        with_devices = self._has_parts and self.engine is FOFOCA_QUEUE
+        return hosts_of(self.cluster, self.source, self.former_models, with_devices=with_devices)
+
+    def succeeding(self, recorded: Cluster) -> Scenario:
+        """Return the scenario in which jobs keep the GPU models of another cluster, even if no node has them."""
+        own = _model_names(self.cluster.types if self.cluster else ())
+        return self._replace(former_models=self.former_models | (_model_names(recorded.types) - own))
 
     @property
     def _has_parts(self) -> bool:
@@ -388,13 +396,20 @@ def default_policy(source: BatchTrace, *, on_nodes: bool) -> str:
     return AGENTS if on_nodes and detailed else "easy"
 
 
-def hosts_of(cluster: Cluster, source: BatchTrace, *, with_devices: bool = False) -> list[Host]:
+def _model_names(types: Iterable[NodeType]) -> set[str]:
+    return {name.lower() for kind in types for name in (*kind.gpu_counts, *kind.slices) if name}
+
+
+def hosts_of(
+    cluster: Cluster, source: BatchTrace, former_models: frozenset[str] = frozenset(), *, with_devices: bool = False
+) -> list[Host]:
     """Return the cluster's hosts.
 
     Hosts have memory only if the trace records the memory of its jobs. GPUs without a model can run jobs for any model.
     """
     knows_memory = source.knows_memory
-    models = {model for kind in cluster.types for model in kind.gpu_counts if model}
+    absent = (_model_names(cluster.types) | former_models) - _model_names(kind for kind in cluster.types if kind.count)
+    models = {model for kind in cluster.types for model in kind.gpu_counts if model} | absent
     return [
         Host(
             name=spec.name,
@@ -402,7 +417,7 @@ def hosts_of(cluster: Cluster, source: BatchTrace, *, with_devices: bool = False
             labels=tuple(sorted(kind.labels.items())),
             memory_mib=max(1, spec.memory_mib) if knows_memory else 0,  # 0 would mean unknown, and thus unlimited.
             gpus=spec.gpus,
-            gpu_models=_gpu_models(kind, models),
+            gpu_models=_gpu_models(kind, models, absent),
             slices=tuple(map(str.lower, kind.slices)),
             devices=_devices(kind, models) if with_devices else (),
         )
@@ -412,8 +427,8 @@ def hosts_of(cluster: Cluster, source: BatchTrace, *, with_devices: bool = False
     ]
 
 
-def _gpu_models(kind: NodeType, models: set[str]) -> tuple[tuple[str, int], ...]:
-    counts = kind.gpu_counts | {profile.lower(): count for profile, count in kind.slices.items()}
+def _gpu_models(kind: NodeType, models: set[str], absent: set[str]) -> tuple[tuple[str, int], ...]:
+    counts = dict.fromkeys(absent, 0) | kind.gpu_counts | {name.lower(): count for name, count in kind.slices.items()}
     if untyped := counts.pop("", 0):
         counts |= {model: counts.get(model, 0) + untyped for model in models}
     return tuple(sorted(counts.items()))

@@ -108,7 +108,8 @@ def _without_nodes(scenario: Scenario, nodes: set[str]) -> Scenario:
         names = tuple(spec.name for spec in kind.specs() if spec.name not in nodes)
         if names:
             types.append(replace(kind, count=len(names), names=names))
-    return scenario._replace(cluster=Cluster(tuple(types)), settings=scenario.effective_settings)
+    remaining = scenario._replace(cluster=Cluster(tuple(types)), settings=scenario.effective_settings)
+    return remaining.succeeding(scenario.cluster)
 
 
 def place_services(scenario: Scenario, replicas: Sequence[Replica]) -> tuple[Scenario, list[Replica]]:

@@ -40,7 +40,7 @@ class WaitTarget(NamedTuple):
 
     def with_implied(self, work: Workload) -> list[WaitTarget]:
         """Return the target, followed by the same bound for each of the groups that it covers."""
-        major = groups_of(work)
+        major = groups_of(work, wait_s=self.target.bound)
         return [self] + [
             WaitTarget(group.partition, self.target, group.gpu, is_implied=True, is_minor=group not in major)
             for group in groups_of(work, with_minor=True)

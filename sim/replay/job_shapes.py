@@ -44,7 +44,7 @@ class Host(NamedTuple):
     gpus: int = 0
     """The number of whole GPUs."""
     gpu_models: tuple[tuple[str, int], ...] = ()
-    """The number of devices that jobs can request by each model, including the slices."""
+    """The number of devices that jobs can request by each model, including the slices. A known model can have 0."""
     slices: tuple[str, ...] = ()
     """The models that are MIG slices. Only jobs that request such a model get them."""
     devices: tuple[Gpu, ...] = ()
@@ -72,7 +72,7 @@ class JobShapes:
         self._hosts = hosts
         self._settings = settings
         self._has_memory_data = all(host.memory_mib for host in hosts)
-        self._models = {model for host in hosts for model, count in host.gpu_models if count}
+        self._models = {model for host in hosts for model, _ in host.gpu_models}
         self._slices = {model for host in hosts for model in host.slices}
         self._has_devices = any(host.devices for host in hosts)
         self._gpu_sizes = cache(self._find_gpu_sizes)
@@ -114,7 +114,7 @@ class JobShapes:
         )
 
     def gpu_pools(self, details: Details) -> tuple[str, ...]:
-        """Return the pools of `Host.gpu_count` on which a job draws. It can use any GPU if no node has its model."""
+        """Return the pools of `Host.gpu_count` on which a job draws. It can use any GPU if its model is unknown."""
         if not details.gpus:
             return ()
         if details.gpu_model in self._slices:

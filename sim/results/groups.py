@@ -7,6 +7,7 @@ from sim.replay.workload import DAY_S, Details, Workload
 
 NO_GPU = "no_gpu"
 ANY_GPU = "gpu"
+LONG_WAIT_S = 1800.0
 JOBS_MIN = 20
 """The 95th percentile of fewer jobs is their maximum."""
 
@@ -42,11 +43,11 @@ def gpu_kind(details: Details) -> str:
     return f"{ANY_GPU}/{details.gpu_model}" if details.gpu_model else ANY_GPU
 
 
-def groups_of(work: Workload, *, with_minor: bool = False) -> dict[Group, list[int]]:
+def groups_of(work: Workload, *, with_minor: bool = False, wait_s: float = LONG_WAIT_S) -> dict[Group, list[int]]:
     """Return the jobs of each group, starting with the largest group. A uniform history has no groups.
 
-    A minor group has few jobs, which ran for less than a day in total, and none of which waited for a day. It is too
-    small to validate a replay. Whether a group is minor does not depend on the other groups.
+    A minor group has few jobs, which ran for less than a day in total, and none of which waited for `wait_s`. It is
+    too small to validate a replay. Whether a group is minor does not depend on the other groups.
     """
     members: dict[Group, list[int]] = defaultdict(list)
     for job, details in enumerate(work.details):
@@ -58,7 +59,7 @@ def groups_of(work: Workload, *, with_minor: bool = False) -> dict[Group, list[i
             group = Group(group.partition)
         is_minor = len(jobs) < JOBS_MIN and sum(work.run_s[job] for job in jobs) < DAY_S
         if is_minor and work.recorded_waits_s:
-            is_minor = all((work.recorded_waits_s[job] or 0.0) < DAY_S for job in jobs)
+            is_minor = all((work.recorded_waits_s[job] or 0.0) < wait_s for job in jobs)
         if len(members) > 1 and (with_minor or not is_minor):
             groups[group] = jobs
     return groups

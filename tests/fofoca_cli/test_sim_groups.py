@@ -17,6 +17,7 @@ NODES = "NodeName=c1 CPUs=32 RealMemory=256000\nNodeName=g1 CPUs=32 RealMemory=2
 PARTITIONS = "PartitionName=cpu Nodes=c1 Default=YES\nPartitionName=gpu Nodes=g1\n"
 OFFERS = "--node-type gpu:cpu=32,memory=256G,gpus=4,price=60 --node-type cpu:cpu=32,memory=256G,price=9"
 PLAN = f"plan dump --slurm-conf slurm.conf {OFFERS} --confidence 0"
+SIZE = "size dump slurm.conf --resamples 0"
 COMPARE = "compare dump slurm.conf --runs 2"
 
 
@@ -98,7 +99,40 @@ def test_few_unexplained_waits_above_a_target_prevent_advice(fofoca: Fofoca, wai
     write(quiet_cpu_jobs() * 2, [job("gpu", day * DAY_S, wait_s, 600, "cpu=1,gres/gpu=1") for day in range(3)])
     code, plan = run(fofoca, f"{PLAN} --target p95_wait<4h")
     assert (code, plan["today"]["waits"]["p95_wait_s"]) == (2, 0)
-    assert ("gpu" in plan["validation"]["groups"]) == (wait_s > DAY_S)
+
+
+@pytest.mark.parametrize(
+    ("command", "code"),
+    [
+        (f"{COMPARE} --add 1xg1", 2),
+        (f"{COMPARE} --add 1xc1", 0),
+        (f"{SIZE} --node-type g:cpu=32,memory=256G,gpus=4 --target p95_wait<1h", 2),
+        (f"{SIZE} --node-type g:cpu=32,memory=256G,gpus=4 --target p95_wait<2h", 0),
+        (f"{PLAN} --target p95_wait<2h --growth 1%", 0),
+    ],
+)
+def test_long_waits_of_few_jobs_matter_where_they_are_in_question(fofoca: Fofoca, command: str, code: int) -> None:
+    write(quiet_cpu_jobs() * 2, [job("gpu", day * DAY_S, 4200, 600, "cpu=1,gres/gpu=1") for day in range(3)])
+    assert run(fofoca, command)[0] == code
+
+
+def test_job_keeps_its_gpu_model_when_the_last_such_node_leaves(fofoca: Fofoca) -> None:
+    nodes = "NodeName=a1 CPUs=32 Gres=gpu:a100:4\nNodeName=v1 CPUs=32 Gres=gpu:v100:4\n"
+    Path("slurm.conf").write_text(f"{nodes}PartitionName=gpu Nodes=ALL Default=YES")
+    models = ["a100", "v100"] * 3
+    rows = (job("gpu", 0, 0, HOUR_S, f"cpu=1,gres/gpu=1,gres/gpu:{model}=1") for model in models)
+    write(f"{row}|{row.split('|')[7]}" for row in rows)
+    Path("dump").write_text(Path("dump").read_text().replace(HEADER, f"{HEADER}|ReqTRES"))
+    a, v = (f"--node-type {name}:cpu=32,memory=256G,gpus=4,model={name}100,price=1" for name in "av")
+    plan = "plan dump slurm.conf --target p95_wait<1h --remove v1"
+    assert run(fofoca, f"{plan} {a} {v}")[1]["recommendation"]["add"] == {"v": 1}
+    assert run(fofoca, f"{plan} {a.replace(',model=a100', '')}")[1]["recommendation"]["add"] == {"a": 1}
+    assert run(fofoca, f"{plan} {a}")[0] == 2
+    assert len(run(fofoca, f"{COMPARE} --remove v1")[1]["newly_rejected"]) == 3
+    Path("after.conf").write_text(Path("slurm.conf").read_text().replace("v100", "a100"))
+    assert len(run(fofoca, "compare dump slurm.conf after.conf --runs 2")[1]["newly_rejected"]) == 3
+    assert run(fofoca, f"{SIZE} --target p95_wait<1h {a} {v}")[1]["nodes"] == {"a": 1, "v": 1}
+    assert fofoca("sim", *f"{SIZE} --target p95_wait<1h {a}".split()).code == 2
 
 
 @pytest.mark.parametrize(

@@ -70,6 +70,8 @@ def test_shortage_in_a_single_period_is_named(report):
     rows = ["JobID|User|Account|Partition|Submit|Start|ElapsedRaw|TimelimitRaw|AllocTRES\n"]
     for submit in range(BEGIN, BEGIN + 21 * 24 * HOUR, 3 * HOUR):
         rows.append(f"{len(rows)}|ana|lab|cpu|{submit}|{submit}|{HOUR}|65|cpu=8\n")
+        if submit > BEGIN + 24 * HOUR:
+            rows.append(f"{len(rows)}|bo|lab|gpu|{submit}|{submit}|{HOUR}|65|cpu=2,gres/gpu=1\n")
     for job in range(8):
         rows.append(f"{len(rows)}|bo|lab|gpu|{BEGIN}|{BEGIN + job // 2 * HOUR}|{HOUR}|65|cpu=2,gres/gpu=1\n")
     Path("dump").write_text("".join(rows))
