@@ -2,6 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 from scheduler.components import Components
 from scheduler.home.jobs import Job
@@ -12,8 +13,15 @@ from scheduler.model.task import Allocation
 from scheduler.queries.forecast import find_stranded
 
 
-def stopped_by_drain(parts: Components, now: float, hosts: Collection[str], *, moves_volumes: bool) -> list[str]:
-    """Return the local services that have no instance left if `hosts` are drained.
+class DrainedServices(NamedTuple):
+    """The services that a drain leaves without an instance, and the others with instances that stop and wait."""
+
+    stopped: list[str]
+    reduced: list[str]
+
+
+def stopped_by_drain(parts: Components, now: float, hosts: Collection[str], *, moves_volumes: bool) -> DrainedServices:
+    """Return the local services whose instances cannot all move if `hosts` are drained.
 
     A site is omitted, because it runs until another node can take it. With `moves_volumes`, so are the services with
     user volumes, which stop only until their volumes have moved.
@@ -32,7 +40,9 @@ def stopped_by_drain(parts: Components, now: float, hosts: Collection[str], *, m
     def runs_elsewhere(key: str) -> bool:
         return any(instance.is_healthy and stays(node) for node, instance in parts.services.table.of_service(key))
 
-    return sorted(key for key in set(map(_key, stranded)) if key not in movable and not runs_elsewhere(key))
+    stopped = {key for key in set(map(_key, stranded)) if key not in movable and not runs_elsewhere(key)}
+    waiting = {_key(task) for task in stranded if not task.spec.deploy.is_global}
+    return DrainedServices(sorted(stopped), sorted(waiting - stopped))
 
 
 def _key(task: Allocation) -> str:

@@ -20,18 +20,23 @@ class DrainPlanBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class DrainPlan(msgspec.Struct, frozen=True):
-    """The services that a drain would leave without an instance, and the volumes and containers on its nodes."""
+    """The services that a drain would leave without an instance, and the volumes and containers on its nodes.
+
+    `reduced_services` has the others with instances that would stop and wait. It is null until an upgrade from
+    release 0.10 has finished, because the effects on services are unknown.
+    """
 
     stopped_services: list[str]
+    reduced_services: list[str] | None
     volumes: list[str]
 
 
 @route("POST /v1/drain-plans", operators="drain a node")
 async def plan(context: RequestContext, body: DrainPlanBody) -> DrainPlan:
     """Check the risk of draining all these nodes and report the effects, without changing anything."""
-    stopped = await check_drain(context, body.nodes, moves_volumes=body.move_volumes)
+    stopped, reduced = await check_drain(context, body.nodes, moves_volumes=body.move_volumes) or ([], None)
     volumes = (volume for volume in context.services.volumes.registry.of("") if volume.node in body.nodes)
-    return DrainPlan(stopped, [f"{volume.owner}'s {describe_volume(volume.name)}" for volume in volumes])
+    return DrainPlan(stopped, reduced, [f"{volume.owner}'s {describe_volume(volume.name)}" for volume in volumes])
 
 
 @route("POST /v1/drains", status=202, operators="drain a node")

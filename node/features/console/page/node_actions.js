@@ -35,11 +35,14 @@ export const uncordon = (context, node) => perform(context, {
 });
 
 /** Describe a response of POST /v1/drain-plans. */
-function effects({ stopped_services: stopped, volumes }, movesVolumes) {
+function effects({ stopped_services: stopped, reduced_services: reduced, volumes }, movesVolumes) {
+  const subject = stopped.length || reduced?.length ? 'Any other services' : 'Services';
   return [
     stopped.length > 0 && h('p', { class: 'bad' }, h('b', {}, 'These services go down, '), `because no other node can run them: ${listed(stopped)}.`),
+    reduced?.length > 0 && h('p', { class: 'bad' }, h('b', {}, 'Instances of these services stop and wait, '), `because no other node can take them: ${listed(reduced)}.`),
+    !reduced && h('p', { class: 'bad' }, 'Until the upgrade has finished, the cluster cannot check whether other nodes have capacity for the services.'),
     volumes.length > 0 && h('p', {}, movesVolumes ? `These move, and their services are stopped meanwhile: ${listed(volumes)}.` : `These stay on the node: ${listed(volumes)}.`),
-    h('p', {}, `${stopped.length ? 'Any other services' : 'Services'} move to other nodes, except for global services, which stop here.`),
+    reduced && h('p', {}, `${subject} move to other nodes, except for global services, which stop here.`),
   ].filter(Boolean);
 }
 
