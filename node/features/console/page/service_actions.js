@@ -45,7 +45,7 @@ export function serviceActions(context) {
       run: (service) => send(service, 'restart', { question: `Restart ${service.name}?`, detail: 'All instances will be replaced in a rolling update.', yes: 'Restart' }),
     },
     rollback: {
-      label: 'Roll back', when: (service) => !isContainer(service) && service.version > 0 && others(service).length > 0,
+      label: 'Roll back', when: (service) => !isContainer(service) && service.previous_version > 0,
       run: (service) => send(service, 'rollback', {
         question: `Roll back ${service.name}?`, detail: `The instances of version ${service.version} will be replaced in a rolling update.`, yes: 'Roll back',
         fields: h('label', {}, 'Version', h('select', { name: 'version' }, others(service).map((number) => h('option', { value: number, selected: number === service.previous_version },
