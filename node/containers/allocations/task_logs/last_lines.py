@@ -43,8 +43,13 @@ def _tail(read: ReadLog, name: str, stream: Stream, count: int) -> list[str]:
     while (chunk := read(name, stream, offset, READ_BYTES)).data:
         data = data + chunk.data
         offset = chunk.offset + len(chunk.data)
-    lines = map(_sanitize, data.decode(errors="replace").splitlines())
+    lines = map(_last_state, data.decode(errors="replace").split("\n"))
     return [line for line in lines if line][-count:]
+
+
+def _last_state(line: str) -> str:
+    """Return the last text of a line that a progress display has rewritten with carriage returns."""
+    return next(filter(None, map(_sanitize, reversed(line.split("\r")))), "")
 
 
 def _sanitize(line: str) -> str:

@@ -105,6 +105,7 @@ class FileLogs:
         (b"1\n2\n3\n", b"a\nb\nc\nd\ne\nf", "b\nc\nd\ne\nf"),
         (b"", b"\x1b[31mFATAL\x1b[0m\x07 \xff\xe2\x80\xae!\tx\r\n", "FATAL \ufffd! x"),
         (b"", b"y" * 5000, "y" * 157 + "..."),
+        (b"", b"why\n10%\r20%\r30%\r40%\r50%\r\x1b[K\r\nfailed", "why\n50%\nfailed"),
         (b"", b"", ""),
     ],
 )
