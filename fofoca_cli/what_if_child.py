@@ -25,7 +25,7 @@ from node.api.schema.what_if_documents import (
 )
 from sim.errors import BadValue, SimulationError
 from sim.planning.live_snapshot import Live
-from sim.planning.what_if import HORIZON_S, Addition, Changes, Future, Wait, list_assumptions, what_if
+from sim.planning.what_if import HORIZON_S, Addition, Changes, Comparison, Future, Wait, list_assumptions, what_if
 
 
 def respond(request: WhatIfInput) -> WhatIfOutput:
@@ -45,7 +45,7 @@ def _forecast(request: WhatIfInput) -> WhatIfDocument:
     in_both = {old.job for old, new in pairs if old.last_s is not None and new.last_s is not None}
     pairs.sort(key=lambda pair: -_difference_s(*pair))
     return WhatIfDocument(
-        headline=headline(_phrases(request.changes), then, HORIZON_S, None),
+        headline=headline(_phrases(request.changes), Comparison(now, then), HORIZON_S, None),
         complete=now.complete and then.complete,
         until_s=then.until_s,
         now=_waits(now, in_both),

@@ -32,6 +32,7 @@ from node.base.notation.quantities import parse_duration
 lazy from fofoca_cli.sim.loader import describe_live, load_nodes
 lazy from node.api.schema.job_schema import read_submission
 lazy from node.base.notation.toml_files import read_text
+lazy from scheduler.model.formatting import abbreviate_list
 lazy from scheduler.model.job import JobSpec
 lazy from scheduler.text_encoding import BadText, check_json_depth
 lazy from sim.planning import what_if as planning
@@ -119,7 +120,7 @@ def what_if(
         output.print_json({**document(snapshot, comparison), **metadata})
     else:
         phrases = [*describe_changes(changes), *(f"the drain of {name}" for name in drains), *job_files]
-        print(headline(phrases, comparison.then, horizon_s, past))
+        print(headline(phrases, comparison, horizon_s, past))
         _print(snapshot, comparison, horizon_s)
         if past is not None:
             print_history(past)
@@ -214,7 +215,8 @@ def _future(future: Future) -> dict[str, Any]:
     }
 
 
-def headline(phrases: Sequence[str], future: Future, horizon_s: float, past: PastJobs | None) -> str:
+def headline(phrases: Sequence[str], comparison: Comparison, horizon_s: float, past: PastJobs | None) -> str:
+    future = comparison.then
     waits = [*future.waits, *future.new_jobs]
     counts = {
         "running tasks that are not rescheduled": sum(not move.now for move in future.moved),
@@ -225,6 +227,11 @@ def headline(phrases: Sequence[str], future: Future, horizon_s: float, past: Pas
     is_final = future.complete and future.until_s < horizon_s
     denial = "No" if is_final else f"Not within {output.duration(future.until_s)}"
     answer = f"{denial} ({problems})." if problems else "Yes."
+    stuck = {wait.job for wait in comparison.now.waits if not wait.started}
+    never = {wait.job: wait.waiting for wait in future.waits if wait.job in stuck and not wait.started}
+    if is_final and never and sum(never.values()) == sum(counts.values()):
+        jobs = f"job{'s' if len(never) > 1 else ''} {abbreviate_list([str(job) for job in sorted(never)], 5)}"
+        answer = f"All except those of {jobs}, which do not start on today's cluster either."
     if past and (past.verdict.warnings or past.verdict.groups):
         answer = f"{past.verdict.text} Will the current tasks fit? {answer}"
     elif past:

@@ -198,6 +198,10 @@ def list_assumptions(live: Live, changes: Changes) -> Iterator[str]:
         else:
             unlimited_note = ""
         yield f"batch tasks run until their time limits{unlimited_note}"
+    placed = (task.node for _, job in live.jobs() for _, task in job.tasks if phase_of(task) in LIVE)
+    if silent := [node for node in placed if node in live.missing]:
+        names = ", ".join(sorted(set(silent)))
+        yield f"the tasks on {names}, which did not respond, stop running and count as waiting ({len(silent)} in all)"
     owners = {job.record.owner for _, job in live.jobs()} | {user for node in live.nodes for _, user, _ in node.charges}
     if changes.jobs:
         if changes.owner in owners:

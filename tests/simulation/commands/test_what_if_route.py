@@ -124,3 +124,25 @@ def test_one_forecast_runs_at_a_time_and_has_a_time_limit(shell: Shell, child: C
     child.delay_s = child.time_limit_s = 0
     partial = post(shell).json()
     assert (partial["complete"], {job["then"] for job in partial["jobs"]}) == (False, {"not yet"})
+
+
+@with_shell
+def test_headline_sets_apart_the_jobs_that_start_in_neither_forecast(shell: Shell, child: Child) -> None:
+    start_with_backlog(shell)
+    job = shell.submit("--image", IMAGE, "--constraint", "rack=none", "--", "serve")
+    shell.advance(10)
+    answer = post(shell, add={"n1": 1}).json()["headline"].partition("? ")[2]
+    assert answer == f"All except those of job {job}, which do not start on today's cluster either."
+    shell.submit("--image", IMAGE, "--constraint", "node=n2", "--", "serve")
+    shell.advance(10)
+    assert "? No (" in post(shell, remove=["n2"]).json()["headline"]
+
+
+@with_shell
+def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell, child: Child) -> None:
+    shell.start_cluster([HostSpec()] * 2)
+    shell.wait_for_task(shell.submit("--image", IMAGE, "--constraint", "node=n2", "--", "serve"), "running")
+    assert "n2" not in str(post(shell).json()["assumed"])
+    shell.cluster.hosts["n2"].crash()
+    assumption = "the tasks on n2, which did not respond, stop running and count as waiting (1 in all)"
+    assert assumption in post(shell).json()["assumed"]
