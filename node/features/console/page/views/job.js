@@ -11,7 +11,7 @@ import { definition } from './job_definition.js';
 import { explanationCard } from './job_explanation.js';
 import { failureGroups } from './job_failures.js';
 import { JobResults } from './job_results.js';
-import { currentRuns, runHistory } from './job_runs.js';
+import { currentRuns, loadSummaries, runHistory } from './job_runs.js';
 import { LogTail } from './log_tail.js';
 import { runTime, taskRow } from './task_row.js';
 import { jobUsage, loadUsage, taskUsage } from './task_usage.js';
@@ -29,7 +29,7 @@ export function job(context, id) {
   let script = null;
   let read = null; // the task whose output is shown
   let usage = {};
-  let summary = null;
+  let summaries = [];
   let summaryMs = 0;
   let failures = null;
   let forecast = null;
@@ -62,7 +62,7 @@ export function job(context, id) {
         `; ${taskCounts(data.counts)}`),
       runHistory(data, thisRun()),
       progress(),
-      jobUsage(summary, data.asked),
+      summaries.map(jobUsage),
       failures?.count > 1 ? failureGroups(failures) : failureCard(data.last_failure && { ...data.last_failure, task: taskLabel(data.last_failure.task) }),
       explanationCard(data, why, forecast),
       buttons(),
@@ -190,7 +190,7 @@ export function job(context, id) {
     usage = await loadUsage(context.api, { ...data, id: run }, read, signal);
     if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
       if (data.asked.array && count(FAILED_STATES) !== (failures?.count ?? 0)) failures = await optional(`${path}/failures?${reruns()}`, signal);
-      summary = currentRuns(data).length > 1 ? null : await optional(`/v1/jobs/${newestRun()}/summary`, signal);
+      summaries = await loadSummaries(data, (run) => optional(`/v1/jobs/${run}/summary`, signal));
       summaryMs = signal.aborted ? 0 : Date.now();
     }
     return undefined;

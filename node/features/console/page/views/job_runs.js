@@ -5,10 +5,18 @@ import { h } from '../dom.js';
 import { counted, plural } from '../format.js';
 import { badge, isFinal, table, taskCounts, time } from '../components.js';
 
+const SUMMARIES_MAX = 5;
+
 /** Return the runs that have current tasks, oldest first. */
 export function currentRuns(job) {
   const runs = job.runs?.filter((run) => run.current > 0) ?? [];
   return runs.length ? runs : [job.runs?.at(-1) ?? job];
+}
+
+/** Fetch the usage of the newest current runs with `read(id)`. A rerun can change the request, so only a single run shows it. */
+export function loadSummaries(job, read) {
+  const runs = currentRuns(job);
+  return Promise.all(runs.slice(-SUMMARIES_MAX).map(async ({ id }) => ({ summary: await read(id), ...(runs.length > 1 ? { run: id } : { asked: job.asked }) })));
 }
 
 export function runHistory(job, thisRun) {

@@ -8,6 +8,7 @@ import { gpuTable, gpuUsageText, loadGpus } from '../gpus.js';
 import { taskLabel } from '../ranks.js';
 
 const WIDTH = 1000;
+const MEASURABLE_S = 1; // the CPU time of a shorter task is mostly that of its container's set-up
 
 /** Fetch the GPUs of a running task, and their usage since its start. */
 async function loadTaskGpus(api, job, task, signal) {
@@ -51,18 +52,20 @@ function totals({ cpu_ns: cpuNs, memory_peak_bytes: peak, started_unix_s: starte
     return h('div', {}, h('b', {}, title), h('p', { class: 'note' }, text, bar(text, used / request, 0, null)));
   };
   return h('div', { class: 'graphs' },
-    ended > started && meter(`Mean CPU cores over ${duration(ended - started)}`, cpuNs / 1e6 / (ended - started), got.cpu_milli, cores),
+    ended - started >= MEASURABLE_S ? meter(`Mean CPU cores over ${duration(ended - started)}`, cpuNs / 1e6 / (ended - started), got.cpu_milli, cores)
+      : h('div', {}, h('b', {}, 'CPU time'), h('p', { class: 'note' }, `${Math.round(cpuNs / 1e6)} ms. The run was too short to measure a rate, so summaries count it as one second.`)),
     peak > 0 && meter('Peak memory', peak, got.memory_bytes, bytes));
 }
 
-/** Describe the real usage of all tasks of a job in one paragraph. */
-export function jobUsage(summary, asked) {
+/** Describe the real usage of all tasks of one run in a paragraph. `run` is its ID if the page combines several runs. */
+export function jobUsage({ summary, run, asked }) {
   if (!summary?.running && !summary?.finished) return null;
   const amounts = (cpu, memory) => `${cores(cpu)} CPU${memory ? `, ${bytes(memory)}` : ''}`;
   const group = (title, used) => used && [h('b', {}, title), ` Mean use of ${plural(used.tasks, 'task')}: `
     + `${amounts(used.cpu_milli, used.memory_bytes)} (highest: ${amounts(used.cpu_milli_max, used.memory_bytes_max)}). `,
   gpuUsageText(used.gpu) && `GPUs: ${gpuUsageText(used.gpu)}. `];
-  return h('p', { class: 'note', 'data-key': 'summary' },
+  return h('p', { class: 'note', 'data-key': run ? `summary ${run}` : 'summary' },
+    run && h('b', {}, `Run ${run}. `),
     group(`Running on ${plural(summary.nodes, 'node')}.`, summary.running),
     group('Finished.', summary.finished),
     asked?.cpu_milli && `Requested per task: ${amounts(asked.cpu_milli, asked.memory_bytes)}.`);
