@@ -341,6 +341,7 @@ class DrainPlanBody(TypedDict):
 
 class DrainPlanDocument(TypedDict):
     stopped_services: list[str]
+    reduced_services: list[str] | None
     volumes: list[str]
 
 class DrainedDocument(TypedDict):
@@ -520,6 +521,7 @@ class FoundJobDocument(TypedDict):
     steps: NotRequired[list[TaskStepsDocument]]
     partition: str
     used_nodes: list[str]
+    silent_nodes: list[str]
     position: int | None
     place: int | None
     competing: int | None

@@ -32,11 +32,12 @@ class FoundJobDocument(JobSummaryDocument, frozen=True, kw_only=True):
 
     `used_nodes` has the nodes of all attempts. `position` is the job's rank in the whole queue. `place` is its rank
     among the `competing` jobs, which could use one of its nodes. These are null unless the job is queued.
-    `start_in_s` is as in the queue.
+    `start_in_s` is as in the queue. `silent_nodes` has the nodes of running tasks that do not respond.
     """
 
     partition: str
     used_nodes: tuple[str, ...]
+    silent_nodes: tuple[str, ...] = ()
     position: int | None
     place: int | None
     competing: int | None
@@ -106,9 +107,10 @@ async def search_jobs(context: RequestContext) -> Response:
     queue = LeaderQueue(context)
     order = await queue.order() if found.waiting else []
     hits = found.ordered(search, order)[context.integer("first") :]
+    silent = set(context.services.hosts.others().unreachable)
     rows = []
     for first in range(0, len(hits), IDS_MAX):
-        rows += await _encoded_rows(cluster, queue, hits[first : first + IDS_MAX])
+        rows += await _encoded_rows(cluster, queue, hits[first : first + IDS_MAX], silent)
     groups = {group: dict(sorted(found.groups.get(group, {}).items())) for group in search.group_by}
     document = SearchDocument(
         total=found.total, groups=groups, jobs=[], leader=queue.responder, complete=cluster.is_complete
@@ -116,7 +118,9 @@ async def search_jobs(context: RequestContext) -> Response:
     return Response(msgspec.json.encode(msgspec.structs.replace(document, jobs=rows)), media_type="application/json")
 
 
-async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequence[Hit]) -> list[msgspec.Raw]:
+async def _encoded_rows(
+    cluster: ClusterSearch, queue: LeaderQueue, hits: Sequence[Hit], silent: set[str]
+) -> list[msgspec.Raw]:
     listed = await cluster.rows([hit.id for hit in hits])
     jobs = {hit: decode_summary(listed[hit.id]) for hit in hits if hit.id in listed}
     schedulable = {job.id for job in jobs.values() if job.tasks.get("pending") and not job.unschedulable}
@@ -130,6 +134,7 @@ async def _encoded_rows(cluster: ClusterSearch, queue: LeaderQueue, hits: Sequen
             **msgspec.structs.asdict(place),
             partition=",".join(partition_names(job.asked.partition, waiting_in)),
             used_nodes=hit.nodes,
+            silent_nodes=tuple(sorted(silent.intersection(job.nodes or ()))) if job.tasks.get("running") else (),
         )
         rows.append(msgspec.Raw(msgspec.json.encode(row)))
     return rows

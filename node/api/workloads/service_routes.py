@@ -424,7 +424,13 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
         instances=[_instance(context, instance) for instance in view.instances],
         warnings=warnings or msgspec.UNSET,
     )
-    return _described(facts, is_paused=is_paused(service))
+    described = _described(facts, is_paused=is_paused(service))
+    status = context.services.hosts.status
+    silent = [instance.node for instance in view.instances if instance.ready and not status(instance.node).is_running]
+    if not (silent and described.readiness):
+        return described
+    note = f"{len(silent)} unconfirmed on {abbreviate_list(sorted(set(silent)), NAMED_MAX)}"
+    return msgspec.structs.replace(described, readiness=f"{described.readiness}, {note}")
 
 
 def _described(service: ServiceDocument, *, is_paused: bool = False) -> ServiceDocument:

@@ -103,7 +103,7 @@ def test_drain_plan_reports_the_effects_without_causing_them(shell: Shell) -> No
     for moves, stopped in ((False, [f"{owner}/web"]), (True, [])):
         body = {"nodes": ["n2"], "move_volumes": moves}
         plan = shell.api().request("POST", "/v1/drain-plans", body, headers={"x-fofoca-consent": "in-use"}).json()
-        assert plan == {"stopped_services": stopped, "volumes": [f"{owner}'s volume data"]}
+        assert plan == {"stopped_services": stopped, "reduced_services": [], "volumes": [f"{owner}'s volume data"]}
     assert condition(shell, "n2") == ""
 
 
@@ -135,3 +135,42 @@ def test_failed_run_of_a_schedule_has_a_reason(shell: Shell) -> None:
     shell.advance(70)
     assert "exit code 3" in shell.ok("schedule", "ls").out
     assert "exit code 3" in shell.ok("cluster").out
+
+
+def start_with_dead_agent(shell: Shell) -> str:
+    """Run a service on n1 and n2, kill n2's agent, and return the service's key."""
+    shell.start_cluster([HOST] * 3, ha=True)
+    shell.ok("node", "drain", "n3")
+    shell.advance(5)
+    shell.ok("service", "deploy", "web", *SMALL, "--replicas", 2, "--per-node", 1, "--", "serve")
+    shell.wait_for_task(shell.submit("--constraint", "node=n2", "--", "sleep", 1000), "running")
+    assert service(shell)["readiness"] == "2 of 2 instances ready"
+    shell.cluster.hosts["n2"].crash()
+    shell.advance(20)
+    return f"{service(shell)['owner']}/web"
+
+
+@with_shell
+def test_drain_plan_names_the_services_that_lose_only_some_instances(shell: Shell) -> None:
+    key = start_with_dead_agent(shell)
+
+    def plan() -> tuple[list[str], list[str]]:
+        found = shell.api().request("POST", "/v1/drain-plans", {"nodes": ["n1"]}).json()
+        return found["stopped_services"], found["reduced_services"]
+
+    assert plan() == ([], [key])
+    shell.ok("node", "uncordon", "n3")
+    shell.advance(5)
+    assert plan() == ([], [])
+
+
+@with_shell
+def test_lists_name_the_silent_hosts_of_their_instances_and_tasks(shell: Shell) -> None:
+    start_with_dead_agent(shell)
+    for node in ("n1", "n3"):
+        (listed,), shown, found = (
+            shell.call(shell.cluster.request, node, "GET", path).json()
+            for path in ("/v1/services", "/v1/services/web", "/v1/search?state=running")
+        )
+        assert listed["readiness"] == shown["readiness"] == "2 of 2 instances ready, 1 unconfirmed on n2"
+        assert sorted(job["silent_nodes"] for job in found["jobs"]) == [[], ["n2"], ["n2"]]

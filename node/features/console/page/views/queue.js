@@ -134,8 +134,10 @@ export function queue(context, requestedTab) {
 
   function results() {
     const { total, jobs } = response.data;
+    const silent = [...new Set(jobs.flatMap((job) => job.silent_nodes ?? []))].sort();
     return [
       gaps(response),
+      silent.length > 0 && h('p', { class: 'notice critical' }, `Tasks of these jobs run on ${silent.join(', ')}, which did not respond. Their states are unconfirmed.`),
       exact && h('p', { class: 'card', 'data-key': 'exact' }, 'Job ', toJob(exact.id), ' ', badge(exact.state), ` ${exact.name}, owner ${exact.owner}`),
       tab === 'waiting' && total.unschedulable > 0 && !param('group') && h('p', { class: 'notice' },
         h('a', { href: currentLink({ group: 'unschedulable', first: '' }) }, plural(total.unschedulable, 'unschedulable job')), ' could not start even on idle nodes.'),

@@ -1,0 +1,52 @@
+"""The console's dialogs, lists and summaries neither promise nor hide too much, in a real browser against a lab."""
+
+import pytest
+
+from node.containers.runtime.factory import lxc_problems
+from tests.end_to_end.browser import BROWSER
+from tests.end_to_end.command_line import eventually
+from tests.end_to_end.test_console_states import SMALL, browser, lab, visit
+
+__all__ = ["browser", "lab"]
+pytestmark = pytest.mark.skipif(BROWSER is None or bool(lxc_problems()), reason="needs chromium and containers")
+
+
+def test_rollback_is_not_offered_without_an_earlier_healthy_version(lab, browser):
+    lab.ok("service", "deploy", "api", *SMALL, "--", "sleep", 600)
+    assert lab("service", "deploy", "api", "--", "sh", "-c", "exit 3").code == 1
+    visit(browser, "services/lab/api")
+    browser.until_text("Version 1, 1 of 1")
+    assert "Roll back" not in browser.text("main")
+    lab.ok("service", "deploy", "api", "--", "sleep", 601)
+    browser.until_text("Version 3, 1 of 1")
+    browser.click("[data-act=rollback]")
+    assert browser.until("document.querySelector('#dialog[open] select')?.value") == "1"
+    browser.click("#dialog [type=button]")
+    lab.ok("service", "rm", "api")
+
+
+def test_usage_of_brief_tasks_and_of_reruns(lab, browser):
+    job = lab.submit(*SMALL, "--cpu", "500m", "--array", "0-1", "--", "sh", "-c", "exit $FOFOCA_TASK_INDEX")
+    assert lab("wait", job).code == 1
+    lab("wait", lab.ok("rerun", job, "--failed").out.strip())
+    visit(browser, f"jobs/{job}?task=0")
+    browser.until_text("Resource use of task 0")
+    browser.until_text("too short to measure", "[data-key=usage]")
+    browser.until_text(f"Run {job}.")
+    assert browser.text("main").count("Mean use of") == 2
+
+
+def test_drain_dialog_and_lists_with_a_dead_agent(lab, browser):
+    lab.ok("node", "drain", "n3")
+    lab.ok("service", "deploy", "web", *SMALL, "--replicas", 2, "--per-node", 1, "--", "sleep", 600)
+    lab.ok("lab", "kill", "n2")
+    eventually("it is noticed", lambda: lab.nodes()["n2"]["state"] not in ("alive", "suspect"))
+    visit(browser, "cluster/n1")
+    browser.click("[data-act=drain]")
+    browser.until_text("Instances of these services stop and wait", "#dialog")
+    assert "lab/web" in browser.text("#dialog")
+    browser.click("#dialog [type=button]")
+    visit(browser, "services")
+    browser.until_text("1 unconfirmed on n2")
+    visit(browser, "queue/running")
+    browser.until_text("run on n2, which did not respond")
