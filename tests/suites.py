@@ -91,6 +91,7 @@ REAL_PATHS = (
     "end_to_end/test_other_systems.py::test_commands_manage_a_job[macos",
     "end_to_end/test_python_results.py",
     "end_to_end/test_shared_files_lab.py",
+    "end_to_end/test_shared_gpus.py",
     "end_to_end/test_task_ranges.py",
     "end_to_end/test_twin_directories.py",
     "end_to_end/test_without_features.py",
