@@ -147,11 +147,14 @@ def test_failures_of_an_array_are_grouped_by_cause(site, browser):
         browser.until_text(line, "#log")
 
 
-def test_failed_elements_are_rerun_with_more_memory(site, browser):
+def test_failed_elements_are_rerun_with_more_memory(site, browser, user):
     site.sweep_fix.touch()
     visit(browser, f"jobs/{site.jobs['sweep']}")
     browser.click("[data-act=rerunFailed]")
     browser.until("document.getElementById('dialog').open")
+    if user == OPERATOR:  # A rerun would leave no failures for the next user.
+        browser.run("document.getElementById('dialog').close()")
+        return
     fill(browser, memory="12")
     browser.confirm()
     browser.until_text("succeeded", "h1")

@@ -205,14 +205,16 @@ def test_user_input_is_escaped_and_injected_script_does_not_run(agents: Agents) 
             "jobs": [{**malicious_job, "tasks": {"running": 1}, "partition": MARKUP, "used_nodes": [MARKUP]}],
         },
         "/v1/settings": [{"kind": "partition", "name": MARKUP}],
-        "/v1/jobs/1001?first=0&count=100": job,
+        "/v1/jobs/1001": job,
         "/v1/jobs/1001/explain": explanation,
     }
     script = f"""
         const answers = {json.dumps(responses)};
         const written = () => new Response({json.dumps(MARKUP)}, {{headers: {{'x-ended': '1'}}}});
-        globalThis.fetch = async (path) =>
-            Object.hasOwn(answers, path) ? new Response(JSON.stringify(answers[path])) : written();
+        globalThis.fetch = async (path) => {{
+            const answer = answers[path] ?? answers[path.split('?')[0]];
+            return answer ? new Response(JSON.stringify(answer)) : written();
+        }};
     """
     with Browser(width=380, height=700, dark=True) as browser:
         browser.call("Page.addScriptToEvaluateOnNewDocument", source=script)
