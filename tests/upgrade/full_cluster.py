@@ -82,6 +82,8 @@ OPTION_EXAMPLES: list[Body] = [
             "resources": {"cpu": "{size}00m", "memory": "{size}0M", "gpus": "{size}", "time": "{size}h"},
         }
     },
+    {"rows": {"columns": ["size"], "values": [["1"], ["2"]], "resources": {"gpu_memory": "{size}G"}}},
+    {"gpu": {"memory_bytes": 1 << 30, "type": "a100"}},
     {"array": "0-3", "max_failures": 2},
     {"array": "0-3", "network": "none", "reuse": True},
     {"cpu_milli": 1000, "limits": {"exclusive_cores": 1}},
