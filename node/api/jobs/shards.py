@@ -53,7 +53,7 @@ def _check(spec: JobSpec, count: int) -> None:
     has_others = spec.request.get(GPU) or spec.gpu.memory_bytes
     require(not has_others, "extra", value, "Request either shards, or GPUs and their memory.")
     per_task = spec.gang and spec.gang.per_task
-    require(not (per_task and SHARD in per_task.extra), "extra", value, "Request shards for each node, with --gres.")
+    require(not (per_task and SHARD in per_task.extra), "extra", value, "Request shards for each node, not each task.")
 
 
 def _shards_per_gpu(request: Request, spec: JobSpec, name: str) -> int:
