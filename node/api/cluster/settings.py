@@ -30,6 +30,7 @@ from scheduler.model.job_warning import as_advice, as_cost
 from scheduler.model.notice import NoticeKind
 from scheduler.model.risk import RiskCode
 from scheduler.model.settings import Power, Setting
+from scheduler.model.spec.queueing import ALL_NODES
 
 UNENFORCED_LIMIT = "unenforced-limit"
 OVERRIDDEN = "overridden-setting"
@@ -206,12 +207,22 @@ async def _apply(context: RequestContext, changes: list[SettingChangeBody]) -> l
     for name, value in values.items():
         if isinstance(value, Power):
             _warn_about_unknown_names(context, value)
+        elif name == f"partition/{ALL_NODES}" and value is not None:
+            _warn_without_default_partition(context)
         elif isinstance(value, HostSetting) and (
             entries := ", ".join(host_settings.overrides(context.services, name, value))
         ):
             warning = f"The configuration file of {context.services.node} overrides {name} there with {entries}."
             context.warnings.append(as_advice(f"{warning} Check the other hosts' files too.", OVERRIDDEN))
     return [document(name, value) for name, value in values.items() if value is not None]
+
+
+def _warn_without_default_partition(context: RequestContext) -> None:
+    """Jobs without a partition are listed in `all`, which suggests that a partition of that name governs them."""
+    partitions = context.services.jobs.machine.cluster_settings.of_kind(settings.Partition)
+    if not any(partition.default for _, partition in partitions):
+        warning = f"partition/{ALL_NODES} applies only to jobs that name it. For all other jobs, add default=true."
+        context.warnings.append(as_advice(warning, UNENFORCED_LIMIT))
 
 
 def _warn_about_unknown_names(context: RequestContext, power: Power) -> None:

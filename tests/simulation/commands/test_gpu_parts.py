@@ -346,3 +346,13 @@ def test_evicted_parts_do_not_return_to_the_lost_gpu(shell: Shell, gpus: SharedG
 def test_size_without_a_unit_is_refused(shell: Shell, gpus: SharedGpus) -> None:
     gpus.start(shell)
     assert "with a unit, such as 10G" in shell("submit", "--image", "busybox", "--gpu-memory", "8", "--", "serve").err
+
+
+@with_shell
+def test_operator_is_told_that_the_partition_all_is_not_the_default(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    assert "default=true" in shell.run("fofoca settings set partition/all gpu_idle_cancel=1h").err
+    assert not shell.run("fofoca settings set partition/all default=true").err
+    shell.output("fofoca settings set partition/all default=false")
+    assert not shell.run("fofoca settings set partition/main default=true").err
+    assert not shell.run("fofoca settings set partition/all gpu_idle_cancel=2h").err
