@@ -9,7 +9,7 @@ import shlex
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import datetime
-from itertools import groupby
+from itertools import groupby, islice
 from pathlib import PurePath
 from typing import Any
 lazy from difflib import get_close_matches
@@ -25,6 +25,10 @@ Command = str | Sequence[str | os.PathLike[str]]
 
 ALIASES = {"artifacts": "artifact"}
 NAME_LENGTH_MAX = 63
+ITEMS_MAX = 1_000_000
+"""The largest limit of the API on a list, which is that on an array's tasks."""
+ROWS_MAX = 100_000
+TABLE_BYTES_MAX = 4 << 20
 _MAPPING_FORMS = ("environment", "counts", "typed-counts", "secret", "config")
 _MULTI_FIELD_FORMS = ("statuses", "dependencies", "warning")
 """The forms whose converters return several fields of one object."""
@@ -52,6 +56,14 @@ def job_body(command: Command, options: Mapping[str, Any]) -> dict[str, Any]:
     return job_syntax.resolve_shorthands(merged(body, _raw_fields(options.get("fields") or {})))
 
 
+def bounded[Item](items: Iterable[Item], keyword: str) -> list[Item]:
+    """Return the items of an argument, which may be endless. Raises InvalidArgument if no list can be that long."""
+    first = list(islice(items, ITEMS_MAX + 1))
+    if len(first) > ITEMS_MAX:
+        raise InvalidArgument(keyword, "...", f"It has more than {ITEMS_MAX:,} items. Pass a shorter list.")
+    return first
+
+
 def _raw_fields(fields: object) -> Mapping[str, Any]:
     """Validate the parts of `fields=` that the client reads itself. The API validates the others."""
     if not isinstance(fields, Mapping):
@@ -64,7 +76,8 @@ def _raw_fields(fields: object) -> Mapping[str, Any]:
 
 def _words(command: Sequence[str | os.PathLike[str]]) -> list[str]:
     try:
-        return [word.as_posix() if isinstance(word, PurePath) else os.fsdecode(word) for word in command]
+        words = bounded(command, "command")
+        return [word.as_posix() if isinstance(word, PurePath) else os.fsdecode(word) for word in words]
     except TypeError:
         expected = "Use a string, or a list of strings and paths. To run a Python function, use fofoca.Executor."
         raise InvalidArgument("command", command, expected) from None
@@ -108,7 +121,7 @@ def _fields_of(keyword: str, value: Any) -> dict[str, Any]:
     is_mapping = form in _MAPPING_FORMS and isinstance(value, Mapping)
     if (is_collection or form == "dependencies") and not is_mapping:
         if isinstance(value, Iterable) and not isinstance(value, str | Mapping):
-            value = list(value)
+            value = bounded(value, keyword)
         else:
             value = [value]
     if form in _MAPPING_FORMS and not is_mapping and not all(isinstance(element, str) for element in value):
@@ -147,7 +160,7 @@ def _array(value: str | int | Iterable[int], keyword: str) -> str:
     indices = range(value) if isinstance(value, int) else value
     if isinstance(indices, range) and indices and indices.step > 0:
         return f"{indices[0]}-{indices[-1]}" + (f":{indices.step}" if indices.step > 1 else "")
-    numbers = [] if isinstance(indices, range) else sorted(set(map(operator.index, indices)))
+    numbers = [] if isinstance(indices, range) else sorted(set(map(operator.index, bounded(indices, keyword))))
     if not numbers or numbers[0] < 0:
         expected = "Use a number of tasks, an ascending range, a list of indices, or text such as '0-99%10'."
         raise InvalidArgument(keyword, value, expected)
@@ -166,11 +179,21 @@ def _lines(lines: Iterable[object], keyword: str) -> dict[str, Any]:
 
 
 def _rows(rows: Iterable[Mapping[str, object]], keyword: str) -> dict[str, Any]:
-    table = list(rows)
-    if not table or any(not isinstance(row, Mapping) or row.keys() != table[0].keys() for row in table):
-        raise InvalidArgument(keyword, "...", "Use at least one row. Rows are dictionaries with the same keys.")
-    columns = list(table[0])
-    return {"columns": columns, "values": [[str(row[column]) for column in columns] for row in table]}
+    columns = dict[str, None]()
+    values = list[list[str]]()
+    size = 0
+    for row in rows:
+        if not isinstance(row, Mapping) or (values and row.keys() != columns.keys()):
+            raise InvalidArgument(keyword, "...", "Use rows that are dictionaries with the same keys.")
+        columns = columns or dict.fromkeys(row)
+        values.append([str(row[column]) for column in columns])
+        size += sum(len(value) + 1 for value in values[-1])
+        if len(values) > ROWS_MAX or size > TABLE_BYTES_MAX:
+            expected = f"Use at most {ROWS_MAX:,} rows and {TABLE_BYTES_MAX >> 20} MiB. Split the table among jobs."
+            raise InvalidArgument(keyword, "...", expected)
+    if not values:
+        raise InvalidArgument(keyword, "...", "Use at least one row.")
+    return {"columns": list(columns), "values": values}
 
 
 def _files(key: str, parse: Callable[[str], Any]) -> Callable[[Any, str], list[Any]]:
@@ -253,7 +276,7 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "time": lambda value, keyword: parse_duration(_text(value), keyword),
     "moment": _timestamp,
     "cancel": lambda value, _: "cancel" if value else "keep",
-    "words": lambda value, _: shlex.split(value) if isinstance(value, str) else list(value),
+    "words": lambda value, keyword: shlex.split(value) if isinstance(value, str) else bounded(value, keyword),
     "publish": _each(value_syntax.parse_port),
     "volume": _each(value_syntax.parse_volume),
     "tmpfs": _each(value_syntax.parse_tmpfs),
@@ -267,8 +290,8 @@ _CONVERTERS: Mapping[str, Callable[[Any, str], Any]] = {
     "rlimit": _each(limit_syntax.parse_rlimit),
     "warning": lambda value, _: job_syntax.parse_warning(value),
     "signal": lambda value, _: job_syntax.normalize_signal(str(getattr(value, "name", value))),
-    "occasions": lambda value, _: job_syntax.parse_mail_types(
-        value if isinstance(value, str) else ",".join(value) or "NONE"
+    "occasions": lambda value, keyword: job_syntax.parse_mail_types(
+        value if isinstance(value, str) else ",".join(bounded(value, keyword)) or "NONE"
     ),
     "dependencies": _dependencies,
     "environment": _environment,

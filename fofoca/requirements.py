@@ -12,6 +12,7 @@ lazy import tomllib
 lazy from importlib import metadata
 
 from fofoca.errors import InvalidArgument
+from fofoca.job_body import bounded
 
 Pip = str | os.PathLike[str] | Sequence[str | os.PathLike[str]]
 """A requirement, a requirements file, a pyproject.toml or a wheel, or a list of them."""
@@ -70,8 +71,8 @@ class Requirements:
 
 def read_requirements(pip: Pip, base: Path = Path()) -> Requirements:
     """Read the value of `pip=`, whose relative paths start at `base`. Raises InvalidArgument."""
-    items = [pip] if isinstance(pip, str | os.PathLike) else pip
-    if not isinstance(items, Iterable) or not all(isinstance(requirement, str | os.PathLike) for requirement in items):
+    items = bounded(pip, "pip") if isinstance(pip, Iterable) and not isinstance(pip, str) else [pip]
+    if not all(isinstance(requirement, str | os.PathLike) for requirement in items):
         raise InvalidArgument(
             "pip", pip, "Use a list of packages, or the path of a requirements file or pyproject.toml."
         )

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, SupportsInt, cast
 from fofoca import submitter
 from fofoca.documents import RerunBody
 from fofoca.errors import InvalidArgument
+from fofoca.job_body import bounded
 from fofoca.sync_manifest import MANIFEST, abbreviate
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import as_advice
@@ -34,7 +35,8 @@ class Rerun(NamedTuple):
 def rerun_of(job: SupportsInt | None, start_from: str | Sequence[str], no_resume: bool) -> Rerun | None:
     """Return the rerun that the keywords of a submission select, if any. Raises InvalidArgument."""
     if job is not None:
-        return Rerun(int(job), (start_from,) if isinstance(start_from, str) else start_from, no_resume)
+        steps = [start_from] if isinstance(start_from, str) else bounded(start_from, "start_from")
+        return Rerun(int(job), steps, no_resume)
     if start_from or no_resume:
         raise InvalidArgument("rerun", None, "`start_from=` and `no_resume=` need the job of an earlier run.")
     return None
