@@ -16,14 +16,14 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
-from pathlib import Path, PurePath, PurePosixPath
+from pathlib import Path, PurePath
 from typing import IO, NamedTuple
 lazy import tarfile
 lazy import tempfile
 
 from fofoca.errors import ClientError
 from fofoca.local_system import file_status, linux_path, set_mode
-from fofoca.sync_manifest import MANIFEST, REPORT, link_target, permissions
+from fofoca.sync_manifest import MANIFEST, REPORT, link_target, new_parents, permissions
 lazy from fofoca.result_names import ResultNames
 lazy from fofoca.tar.extraction import create, temporary_beside
 lazy from fofoca.tar.members import ArchiveMember, EntryKind, TarError, format_name
@@ -419,25 +419,29 @@ def extract(
     root = Path(directory)
     names = []
     directories = []
+    previous = ""  # Its parents are directories, and no member can replace a directory.
     root.mkdir(parents=True, exist_ok=True)
     with _members(chunks, digest) as members:
         for name, member in members:
             if name == skip:
                 continue
-            parts = (*_safe_parts(below), *_safe_parts(name))
+            local = "/".join(filter(None, (_safe_name(below), _safe_name(name))))
             if local_names is not None:
                 is_link = member.kind is EntryKind.SYMLINK
                 is_executable = member.kind is EntryKind.FILE and bool(member.mode & stat.S_IXUSR)
-                parts = _safe_parts(local_names.local("/".join(parts), is_link=is_link, is_executable=is_executable))
+                local = _safe_name(local_names.local(local, is_link=is_link, is_executable=is_executable))
+            current = f"{local}/" if local and member.kind is EntryKind.DIRECTORY else local
+            for parent in new_parents(current, previous):
+                _make_directory(root / parent, owner)
+            previous = current
             if member.kind is EntryKind.DIRECTORY:
-                directories.append((_make_directories(root, parts, owner), member.mode, _exact_time(member)))
+                directories.append((root / local, member.mode, _exact_time(member)))
                 continue
-            if not parts:
+            if not local:
                 raise ArchiveError("The archive has a file without a name.")
-            parent = _make_directories(root, parts[:-1], owner)
-            _write_entry(parent / parts[-1], member, owner)
+            _write_entry(root / local, member, owner)
             if owner is None:
-                names.append("/".join(parts))
+                names.append(local)
     for path, mode, modified_ns in directories:
         if modified_ns is not None and path != root:
             _set_exact(path, mode | stat.S_IRWXU, modified_ns)
@@ -455,22 +459,20 @@ def _set_exact(path: Path, mode: int, modified_ns: int) -> None:
         os.utime(path, ns=(modified_ns, modified_ns))
 
 
-def _safe_parts(name: str) -> tuple[str, ...]:
-    path = PurePosixPath(name)
-    if path.anchor or "\0" in name or ".." in path.parts:
+def _safe_name(name: str) -> str:
+    """Return a relative path without empty components and dots."""
+    parts = name.split("/")
+    if name.startswith("/") or "\0" in name or ".." in parts:
         raise ArchiveError(f"Cannot extract {name!r}, because the path leads outside the target directory.")
-    return path.parts
+    return "/".join([part for part in parts if part not in ("", ".")])
 
 
-def _make_directories(path: Path, parts: Sequence[str], owner: tuple[int, int] | None) -> Path:
-    for part in parts:
-        path /= part
-        if not os.path.lexists(path):
-            path.mkdir()
-            _set_owner(path, owner, 0o755)
-        elif not stat.S_ISDIR(file_status(path).st_mode):
-            raise ArchiveError(f"Cannot extract into {path}, because it is a file or a symbolic link.")
-    return path
+def _make_directory(path: Path, owner: tuple[int, int] | None) -> None:
+    if not os.path.lexists(path):
+        path.mkdir()
+        _set_owner(path, owner, 0o755)
+    elif not stat.S_ISDIR(file_status(path).st_mode):
+        raise ArchiveError(f"Cannot extract into {path}, because it is a file or a symbolic link.")
 
 
 def _write_entry(path: Path, member: ArchiveMember, owner: tuple[int, int] | None) -> None:

@@ -6,7 +6,7 @@ import os
 import re
 import shutil
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,6 +18,7 @@ _CLASSES = {
     "lower": "a-z", "print": " -~", "punct": '"-/:-@[-`{-~!', "space": " \t\n\r", "upper": "A-Z", "xdigit": "0-9a-fA-F",
 }  # fmt: skip
 """The POSIX classes as Git defines them. None begins with `!`, which would negate a set."""
+_WILDCARD = re.compile(r"\[!?+\]?+[^\]]*\]|[*?]")
 
 
 class Rule(NamedTuple):
@@ -25,13 +26,93 @@ class Rule(NamedTuple):
 
     depth: int
     """The number of components in the absolute path of the directory that the rule applies to."""
-    segments: tuple[re.Pattern[str] | None, ...]
-    """The pattern of each path component. None stands for `**`."""
+    segments: tuple[str | None, ...]
+    """The `fnmatch` pattern of each path component. None stands for `**`."""
+    flags: re.RegexFlag
     is_anchored: bool
     is_negated: bool
     only_directories: bool
     text: str
     """The line without its `!`."""
+
+
+class _Node:
+    """The rules that begin with the same segments, in a tree that has one edge for each segment."""
+
+    def __init__(self, pattern: re.Pattern[str] | None = None) -> None:
+        self.pattern = pattern
+        """The pattern of the last of these segments. It is None for `**`."""
+        self.rules: list[tuple[int, Rule]] = []
+        """The rules that have no further segment, each with its precedence."""
+        self.includes_below = False
+        self.any_depth: _Node | None = None
+        self._children: dict[tuple[str, re.RegexFlag], _Node] = {}
+        self._by_literal: dict[int, dict[str, list[_Node]]] = {}
+        """The children by a text that each matching name contains, and first by the length of that text."""
+
+    def add(self, segment: str | None, flags: re.RegexFlag) -> _Node:
+        """Return the child for a segment, which is created if necessary."""
+        if segment is None:
+            self.any_depth = self.any_depth or _Node()
+            return self.any_depth
+        if (segment, flags) not in self._children:
+            child = self._children[segment, flags] = _Node(re.compile(fnmatch.translate(segment), flags))
+            literals = sorted(filter(None, _WILDCARD.split(segment.casefold())), key=len, reverse=True) or [""]
+            lists = (self._by_literal.setdefault(len(text), {}).setdefault(text, []) for text in literals)
+            min(lists, key=len).append(child)
+        return self._children[segment, flags]
+
+    def matching(self, name: str) -> Iterator[_Node]:
+        """Yield the children whose segment matches a name, without trying the patterns of most others."""
+        folded = name.casefold()
+        for length, children in self._by_literal.items():
+            for text in children.keys() & [folded[start : start + length] for start in range(len(folded) - length + 1)]:
+                yield from (child for child in children[text] if child.pattern and child.pattern.match(name))
+
+
+class Rules:
+    """The rules of ignore files as they apply to one path. Its components have already been matched."""
+
+    def __init__(self, nodes: Iterable[_Node] = (), count: int = 0) -> None:
+        self._count = count
+        self._nodes = set[_Node]()
+        for first in nodes:
+            node: _Node | None = first
+            while node is not None:  # `**` also matches no component.
+                self._nodes.add(node)
+                node = node.any_depth
+
+    def with_rules(self, rules: Iterable[Rule]) -> Rules:
+        """Return these rules and those of an ignore file in this directory, which take precedence."""
+        top = _Node(re.compile(""))
+        count = self._count
+        for count, rule in enumerate(rules, self._count + 1):
+            node = top if rule.is_anchored else top.add(None, rule.flags)
+            for segment in rule.segments:
+                node.includes_below |= rule.is_negated and rule.is_anchored
+                node = node.add(segment, rule.flags)
+            node.rules.append((count, rule))
+        return Rules([*self._nodes, top], count)
+
+    def below(self, *names: str) -> Rules:
+        """Return the rules for the path that has these further components."""
+        rules = self
+        for name in names:
+            nodes = [child for node in rules._nodes for child in node.matching(name)]
+            rules = Rules([*nodes, *(node for node in rules._nodes if node.pattern is None)], self._count)
+        return rules
+
+    def matches(self, *, is_directory: bool) -> list[Rule]:
+        """Return the rules that match the path. The last one decides."""
+        ranked = sorted(pair for node in self._nodes for pair in node.rules)
+        return [rule for _, rule in ranked if is_directory or not rule.only_directories]
+
+    def last_match(self, *, is_directory: bool) -> Rule | None:
+        return next(reversed(self.matches(is_directory=is_directory)), None)
+
+    def may_include_below(self) -> bool:
+        """Return whether a negated rule names a path below this directory."""
+        return any(node.includes_below for node in self._nodes)
 
 
 def ancestry(directory: Path) -> list[Path]:
@@ -41,18 +122,24 @@ def ancestry(directory: Path) -> list[Path]:
     return ancestors[ancestors.index(top) :: -1]
 
 
-def inherited_rules(directory: Path) -> list[Rule]:
-    """Return the rules that an absolute directory gets from its Git repository, if it is in one."""
-    directories = ancestry(directory)
-    rules = read_rules(directories[0], ".git/info/exclude")
-    return rules + [rule for parent in directories[:-1] for rule in read_rules(parent)]
+def rules_for(directory: Path, name: str, first: Iterable[Rule] = ()) -> Rules:
+    """Return the rules of the ignore files with this name in an absolute directory's `ancestry`.
+
+    `first` applies to the top of the repository, and has the lowest precedence.
+    """
+    top, *others = ancestry(directory)
+    rules = Rules().with_rules([*first, *read_rules(top, name)])
+    for path in others:
+        rules = rules.below(path.name).with_rules(read_rules(path, name))
+    return rules
 
 
-def global_rules(directory: Path) -> list[Rule]:
-    """Return the rules of the user's global ignore file, if the directory is in a Git repository."""
+def git_rules(directory: Path) -> Rules:
+    """Return the rules that Git applies to the entries of an absolute directory."""
     top = ancestry(directory)[0]
     default = os.path.join(os.environ.get("XDG_CONFIG_HOME") or os.path.expanduser("~/.config"), "git", "ignore")
-    return read_rules(top, _git(directory, "config", "--path", "--default", default, "core.excludesFile").strip())
+    of_user = _git(directory, "config", "--path", "--default", default, "core.excludesFile").strip()
+    return rules_for(directory, ".gitignore", [*read_rules(top, of_user), *read_rules(top, ".git/info/exclude")])
 
 
 def tracked_files(directory: Path) -> list[str]:
@@ -96,9 +183,9 @@ def parse_rules(directory: Path, text: str, flags: re.RegexFlag = re.NOFLAG) -> 
         parts = path.removeprefix("/").split("/")
         if parts[-1] == "**":  # It matches the content of a directory, but not the directory itself.
             parts[-1:] = ["**", "*"] if "/" in path else ["*"]
-        segments = tuple(None if part == "**" else _compile(part, flags) for part in parts)
+        segments = tuple(None if part == "**" else _as_fnmatch(part) for part in parts)
         kinds = ("/" in path, pattern[0] == "!", pattern[-1] == "/")
-        rules.append(Rule(len(directory.parts), segments, *kinds, pattern.removeprefix("!")))
+        rules.append(Rule(len(directory.parts), segments, flags, *kinds, pattern.removeprefix("!")))
     return rules
 
 
@@ -108,31 +195,11 @@ def _ignores_case(file: Path) -> bool:
     return other.exists() and other.samefile(file)
 
 
-def _compile(segment: str, flags: re.RegexFlag) -> re.Pattern[str]:
+def _as_fnmatch(segment: str) -> str:
     for name, characters in _CLASSES.items():
         segment = segment.replace(f"[:{name}:]", characters)
     segment = re.sub(r"(?<!\\)\[\^", "[!", segment)
-    segment = re.sub(r"\\(.)", lambda escape: f"[{escape[1]}]" if escape[1] in "*?[" else escape[1], segment)
-    return re.compile(fnmatch.translate(segment), flags)
-
-
-def last_match(rules: Sequence[Rule], path: Path, *, is_directory: bool) -> Rule | None:
-    """Return the rule that decides about an absolute path, if there is one."""
-    for rule in reversed(rules):
-        parts = path.parts[rule.depth :] if rule.is_anchored else path.parts[-1:]
-        if (is_directory or not rule.only_directories) and _matches(rule.segments, parts):
-            return rule
-    return None
-
-
-def may_include_below(rules: Sequence[Rule], directory: Path) -> bool:
-    """Return whether a negated rule names a path below an absolute directory."""
-    return any(
-        _matches(rule.segments[:count], directory.parts[rule.depth :])
-        for rule in rules
-        if rule.is_negated
-        for count in range(1, len(rule.segments))
-    )
+    return re.sub(r"\\(.)", lambda escape: f"[{escape[1]}]" if escape[1] in "*?[" else escape[1], segment)
 
 
 def exact_pattern(name: str) -> str:
@@ -152,15 +219,3 @@ def rebased(rule: Rule, root: Path, path: Path) -> str:
     if not prefix:
         return rule.text
     return f"{prefix}/{rule.text.removeprefix('/')}" if rule.is_anchored else f"{prefix}/**/{rule.text}"
-
-
-def _matches(segments: Sequence[re.Pattern[str] | None], parts: Sequence[str]) -> bool:
-    positions = {0}
-    for segment in segments:
-        if segment is None:
-            positions = set(range(min(positions), len(parts) + 1))
-        else:
-            positions = {index + 1 for index in positions if index < len(parts) and segment.match(parts[index])}
-        if not positions:
-            return False
-    return len(parts) in positions

@@ -12,7 +12,7 @@ from typing import NamedTuple
 lazy import tempfile
 
 from fofoca import local_system
-from fofoca.sync_manifest import abbreviate, parents_of
+from fofoca.sync_manifest import abbreviate, new_parents, parents_of
 
 _FORBIDDEN_ON_WINDOWS = re.compile(
     r'[<>:"|?*\\\0-\x1f\ud800-\udfff]|[. ]\Z|\A(?=(CON|PRN|AUX|NUL|CONIN\$|CONOUT\$|(COM|LPT)[0-9¹²³]) *(\.|\Z))', re.I
@@ -49,6 +49,7 @@ class ResultNames:
         """`chosen` is a name in `directory` that the user has chosen, and that therefore stays unchanged."""
         self._directory = Path(directory)
         self._local = {"": "", chosen: chosen}
+        self._previous = ""
         self._taken: set[str] = set()
         self._spellings: dict[str, defaultdict[str, set[str]]] = {}
         """The existing and the chosen names in each directory, by their form without case."""
@@ -67,21 +68,21 @@ class ResultNames:
 
     def local(self, name: str, *, is_link: bool = False, is_executable: bool = False) -> str:
         """Return the local path. On Windows, a link gets another name, because it becomes a file with its target."""
-        path = ""
         kind = ""
         if local_system.IS_WINDOWS and (is_link or is_executable):
             kind = LINK if is_link else EXECUTABLE
-        parts = [part for part in name.split("/") if part not in ("", ".")]
-        for depth, part in enumerate(parts, 1):
-            parent = self._local[path]
-            path = posixpath.join(path, part)
-            if path not in self._local:
-                becomes_file = kind == LINK and depth == len(parts)
+        path = "/".join([part for part in name.split("/") if part not in ("", ".")])
+        for prefix in (*new_parents(path, self._previous), path):
+            if prefix not in self._local:
+                above, _, part = prefix.rpartition("/")
+                parent = self._local[above]
+                becomes_file = kind == LINK and prefix == path
                 chosen = part if part == ".." else self._choose(parent, f"{part}.link" if becomes_file else part)
-                self._local[path] = posixpath.join(parent, chosen)
+                self._local[prefix] = posixpath.join(parent, chosen)
                 if chosen != part:
-                    self._renamed[path] = self._local[path]
-                    self.originals[self._local[path]] = Original(path)
+                    self._renamed[prefix] = self._local[prefix]
+                    self.originals[self._local[prefix]] = Original(prefix)
+        self._previous = path
         local = self._local[path]
         if local != path or kind:
             self.originals[local] = Original(path, kind)

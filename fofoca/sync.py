@@ -39,10 +39,10 @@ from fofoca.sync_manifest import (
     OMITTED,
     REPORT,
     abbreviate,
+    all_parents,
     checksum,
     content_of,
     fingerprint,
-    parents_of,
     walk,
 )
 from fofoca.sync_selection import RULES_FILE, DirectoryTooLarge, Selection, add_rules
@@ -263,7 +263,8 @@ def _make_copy(
         try:
             uploaded = {name: entry for path in copy.uploads for name, entry in _upload_entries(path, root)}
             listing = _select(agents, root, copy, uploaded, known)
-            kept = {path for name in listing if name not in stale for path in (name, *parents_of(name))}
+            kept = {name for name in listing if name not in stale}
+            kept |= all_parents(kept)
             listing = {name: entry for name, entry in listing.items() if name in kept}
             job_names = _job_names(listing, known)
             listing = {translate(name, job_names): _original(name, entry, known) for name, entry in listing.items()}
@@ -280,7 +281,7 @@ def _make_copy(
     copy = copy._replace(uploads=digests, archives=archives)
     fingerprints[REPORT] = ""
     omitted = {translate(name, job_names): OMITTED + value for name, value in known.results.items()}
-    implied = {parent: DIRECTORY for name in uploaded for parent in parents_of(name)}
+    implied = dict.fromkeys(all_parents(uploaded), DIRECTORY)
     manifest = json.dumps({**omitted, **implied, **fingerprints, MANIFEST: json.dumps(copy)}, sort_keys=True).encode()
     return copy, upload_archive(agents, pack_bytes({MANIFEST: manifest}))
 
@@ -351,7 +352,7 @@ def _select(agents: Agents, root: Path, copy: Copy, uploaded: Listing, known: Sy
             selection.add_file(path)
     selection.check_size()
     # An upload below a link needs a real directory in the link's place.
-    for parent in {parent for name in uploaded for parent in parents_of(name)}:
+    for parent in all_parents(uploaded):
         selection.remove_link(parent)
     dangers = []
     if undecided := {} if is_accepted(agents, OMITTED_FILES) else selection.undecided():
@@ -409,7 +410,7 @@ def _send(
     provided = {name: value for archive in archives for name, value in archive.files.items()}
     for group in _groups({name: listing[name] for name, value in current.items() if provided.get(name) != value}):
         # The last archive that has a directory determines its mode and time.
-        names = sorted({*group, *(parent for name in group for parent in parents_of(name))})
+        names = sorted({*group, *all_parents(group)})
         require_unchanged = partial(_require_unchanged, {name: listing[name] for name in group}, current)
         try:
             archive = pack_entries({name: listing[name] for name in names})

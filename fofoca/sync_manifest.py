@@ -8,7 +8,9 @@ import json
 import os
 import posixpath
 import stat
-from collections.abc import Iterator, Sequence
+from bisect import bisect_left
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from pathlib import Path, PurePosixPath
 lazy import hashlib
 
@@ -72,6 +74,23 @@ def walk(directory: Path, skipped: dict[str, list[str]] | None = None) -> Iterat
 def parents_of(name: str) -> Iterator[str]:
     while name := name.rpartition("/")[0]:
         yield name
+
+
+def all_parents(names: Iterable[str]) -> set[str]:
+    parents = set[str]()
+    for name in names:
+        parents.update(takewhile(lambda parent: parent not in parents, parents_of(name)))
+    return parents
+
+
+def new_parents(name: str, previous: str) -> Iterator[str]:
+    """Yield the parents of a path that are not parents of `previous`, outermost first.
+
+    A system call takes time for each component of its path, so checking all parents of all paths takes cubic time.
+    """
+    end = bisect_left(range(len(name)), True, key=lambda index: not previous.startswith(name[: index + 1]))
+    while (end := name.find("/", end) + 1) > 0:
+        yield name[: end - 1]
 
 
 def link_target(path: Path, name: str, root: str | Path) -> str:

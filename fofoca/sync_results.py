@@ -28,12 +28,14 @@ from fofoca.sync_manifest import (
     SPECIAL,
     WRITER,
     abbreviate,
+    all_parents,
     content_in,
     content_of,
     content_of_bytes,
     fingerprint,
     history,
     link_target,
+    new_parents,
     parents_of,
     read_manifest,
     read_report,
@@ -148,6 +150,9 @@ class _Merge:
         """The paths that each warning names."""
         self.differences = defaultdict[str, list[str]](list)
         """The paths that differ from a local run, by the reason."""
+        self._checked = ""
+        """The last path of `_local_path`. Its parents remain directories, because only that path changes next."""
+        self._last_spare = ""
         self._umask = current_umask()
         self._open_files = cache(open_files)
         self._began_ns = time.time_ns()
@@ -193,12 +198,13 @@ class _Merge:
         paths = []
         directories = {}
         current = {name for name in self._versions if not self._is_superseded(name)}
-        current |= {parent for name in current for parent in parents_of(name)}
-        unsafe = {name for name in current if self._would_corrupt_database(name)}
-        before_deletions = {name: path.stat() for name in current if (path := self._local_path(name)) and path.is_dir()}
+        current |= all_parents(current)
+        ordered = sorted(current)
+        unsafe = {name for name in ordered if self._would_corrupt_database(name)}
+        before_deletions = {name: path.stat() for name in ordered if (path := self._local_path(name)) and path.is_dir()}
         self._apply_deletions()
         self._note_repeated_tasks()
-        for name in sorted(current):
+        for name in ordered:
             by_task = self._versions[name]
             files = {label: value for label, value in by_task.items() if not value.startswith(DIRECTORY)}
             if name in unsafe:
@@ -414,10 +420,12 @@ class _Merge:
 
     def _local_path(self, name: str) -> Path | None:
         """Return the path of a result, or None if a parent is no directory. Only included links are followed."""
-        for parent in parents_of(name):
+        for parent in new_parents(name, self._checked):
             path = followed(self._rules, self._root, self._root / parent)
             if is_link(path) or not path.is_dir():
+                self._checked = parent
                 return None
+        self._checked = name
         return followed(self._rules, self._root, self._root / name)
 
     def _set_attributes(self, path: Path, name: str, status: os.stat_result, before: os.stat_result | None) -> None:
@@ -467,10 +475,11 @@ class _Merge:
 
     def _spare_path(self, top: str, name: str) -> Path:
         """Create the parents of a path in a directory that Git and later jobs ignore, and return the path."""
-        for parent in reversed(list(parents_of(f"{top}/{name}"))):
+        for parent in new_parents(f"{top}/{name}", self._last_spare):
             if is_link(self._directory / parent):
                 raise ArchiveError(f"Cannot write to {self._directory / parent}: it is a link. Use another directory.")
             (self._directory / parent).mkdir(exist_ok=True)
+        self._last_spare = f"{top}/{name}"
         if not os.path.lexists(self._directory / top / ".gitignore") and name != ".gitignore":
             (self._directory / top / ".gitignore").write_text("*\n")
         return self._directory / top / name

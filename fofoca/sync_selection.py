@@ -11,7 +11,7 @@ from typing import NamedTuple
 from fofoca import gitignore
 from fofoca.archives import ArchiveError, Entry
 from fofoca.local_system import file_status, is_link
-from fofoca.sync_manifest import NEVER_RETURNED, is_transferable, link_target, parents_of
+from fofoca.sync_manifest import NEVER_RETURNED, all_parents, is_transferable, link_target, parents_of
 from fofoca.tar.extraction import temporary_beside
 
 RULES_FILE = gitignore.OWN_FILE
@@ -38,16 +38,16 @@ class _Scope(NamedTuple):
     """The rule that would include the path, if it is ignored."""
 
 
-def project_rules(root: Path) -> list[gitignore.Rule]:
-    return [rule for path in gitignore.ancestry(root) for rule in gitignore.read_rules(path, RULES_FILE)]
+def project_rules(root: Path) -> gitignore.Rules:
+    return gitignore.rules_for(root, RULES_FILE)
 
 
-def followed(rules: Sequence[gitignore.Rule], root: Path, path: Path) -> Path:
+def followed(rules: gitignore.Rules, root: Path, path: Path) -> Path:
     """Return the target of a link that a rule includes and that leads outside of `root`. Otherwise return `path`."""
-    if not (rules and is_link(path) and path.exists()):
+    if not (is_link(path) and path.exists()):
         return path
     target = path.resolve()
-    rule = gitignore.last_match(rules, path, is_directory=target.is_dir())
+    rule = rules.below(*path.parts[len(root.parts) :]).last_match(is_directory=target.is_dir())
     is_outside = not (target.is_relative_to(root) or root.is_relative_to(target))
     return target if is_outside and rule and rule.is_negated and rule.text != "*" else path
 
@@ -67,25 +67,27 @@ class Selection:
     def add_directory(self, uploaded: Collection[str]) -> None:
         """Select all files except those of separate uploads. Raises DirectoryTooLarge."""
         root = self._root
-        rules = project_rules(root)
+        top_rules = project_rules(root)
         required = {*gitignore.tracked_files(root), *self._results}
-        required |= {parent for name in required for parent in parents_of(name)}
-        pending = [("", [*gitignore.global_rules(root), *gitignore.inherited_rules(root)], _Scope())]
+        required |= all_parents(required)
+        pending = [("", top_rules, gitignore.git_rules(root), _Scope())]
         while pending and len(self.entries) <= FILES_MAX:
-            prefix, ignore_rules, outer = pending.pop()
+            prefix, outer_rules, outer_ignore_rules, outer = pending.pop()
             directory = root / prefix
-            ignore_rules = [*ignore_rules, *gitignore.read_rules(directory)]
+            if prefix:
+                outer_ignore_rules = outer_ignore_rules.with_rules(gitignore.read_rules(directory))
             for child in sorted(os.listdir(directory)):
                 name = prefix + child
                 path = directory / child
-                entry = self._entry(name, followed(rules, root, path))
+                entry = self._entry(name, followed(top_rules, root, path))
                 is_directory = stat.S_ISDIR(entry.status.st_mode)
                 if not is_transferable(child, entry.status) or (name in uploaded and not is_directory):
                     continue
+                rules, ignore_rules = outer_rules.below(child), outer_ignore_rules.below(child)
                 scope = self._scope(path, is_directory, outer, rules, ignore_rules)
                 is_wanted = not scope.advice or name in required if scope.is_included is None else scope.is_included
                 label = f"{name}/" if is_directory else name
-                if not (is_wanted or (is_directory and gitignore.may_include_below(rules, path))):
+                if not (is_wanted or (is_directory and rules.may_include_below())):
                     if scope.is_included is not None:
                         self._excluded.append(label)
                     elif name not in uploaded and not _UNIMPORTANT.fullmatch(child):
@@ -93,7 +95,7 @@ class Selection:
                     continue
                 self.entries[name] = entry
                 if is_directory:
-                    pending.append((label, ignore_rules, scope))
+                    pending.append((label, rules, ignore_rules, scope))
                 elif entry.link and _leads_outside(root, name, entry):
                     self._undecided[name] = gitignore.exact_pattern(name)
         self.check_size()
@@ -114,14 +116,9 @@ class Selection:
         return Entry(path, status, link_target(path, name, self._root) if stat.S_ISLNK(status.st_mode) else "")
 
     def _scope(
-        self,
-        path: Path,
-        is_directory: bool,
-        outer: _Scope,
-        rules: Sequence[gitignore.Rule],
-        ignore_rules: Sequence[gitignore.Rule],
+        self, path: Path, is_directory: bool, outer: _Scope, rules: gitignore.Rules, ignore_rules: gitignore.Rules
     ) -> _Scope:
-        rule = gitignore.last_match(rules, path, is_directory=is_directory)
+        rule = rules.last_match(is_directory=is_directory)
         is_aside = is_directory and _ASIDE.fullmatch(path.name) and (path / ".gitignore").exists()
         if (path.name in NEVER_RETURNED or is_aside) and (rule is None or rule.text == "*"):
             return _Scope(is_included=False)
@@ -129,7 +126,7 @@ class Selection:
             return _Scope(is_included=rule.is_negated)
         if outer.is_included is not None or outer.advice:
             return outer
-        rule = gitignore.last_match(ignore_rules, path, is_directory=is_directory)
+        rule = ignore_rules.last_match(is_directory=is_directory)
         if rule and not rule.is_negated:
             return _Scope(advice=gitignore.rebased(rule, self._root, path))
         if is_directory and (path / "pyvenv.cfg").exists():
@@ -160,12 +157,16 @@ class Selection:
             by_pattern[pattern].append(label)
         decided = {label.removesuffix("/"): label.endswith("/") for label in self._excluded}
         decided |= {name: stat.S_ISDIR(entry.status.st_mode) for name, entry in self.entries.items()}
-        others = [(self._root / name, is_dir) for name, is_dir in decided.items() if name not in self._undecided]
-        for pattern, labels in list(by_pattern.items()):
-            rules = gitignore.parse_rules(self._root, pattern)
-            if any(gitignore.last_match(rules, path, is_directory=is_dir) for path, is_dir in others):
-                del by_pattern[pattern]
-                by_pattern |= {gitignore.exact_pattern(label): [label] for label in labels}
+        patterns = {rule: pattern for pattern in by_pattern for rule in gitignore.parse_rules(self._root, pattern)}
+        rules = {"": gitignore.Rules().with_rules(patterns)}
+        too_wide = set[str]()
+        for name in sorted({*decided, *all_parents(decided)}):
+            parent, _, child = name.rpartition("/")
+            rules[name] = rules[parent].below(child)
+            if name in decided and name not in self._undecided:
+                too_wide.update(patterns[rule] for rule in rules[name].matches(is_directory=decided[name]))
+        for pattern in [pattern for pattern in by_pattern if pattern in too_wide]:
+            by_pattern |= {gitignore.exact_pattern(label): [label] for label in by_pattern.pop(pattern)}
         return dict(by_pattern)
 
     def hard_links(self) -> list[str]:

@@ -64,8 +64,8 @@ def test_ignore_rules_follow_the_file_system_and_accept_backslashes(tmp_path, mo
     (tmp_path / ".fofocaignore").write_text("Data\\raw\n")
     if ignores_case:
         (tmp_path / ".FOFOCAIGNORE").symlink_to(".fofocaignore")
-    rules = gitignore.read_rules(tmp_path, ".fofocaignore")
-    matches = [gitignore.last_match(rules, tmp_path / name, is_directory=True) for name in ("Data/raw", "data/RAW")]
+    rules = gitignore.rules_for(tmp_path, ".fofocaignore")
+    matches = [rules.below(*name.split("/")).last_match(is_directory=True) for name in ("Data/raw", "data/RAW")]
     assert list(map(bool, matches)) == [True, ignores_case]
 
 

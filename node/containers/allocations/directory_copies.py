@@ -22,13 +22,14 @@ from fofoca.sync_manifest import (
     REPORT,
     REPOSITORIES,
     WRITER,
+    all_parents,
     content_in,
     content_of,
     encode_report,
     fingerprint,
     history,
     link_target,
-    parents_of,
+    new_parents,
     read_manifest,
     read_report,
     stamp,
@@ -86,7 +87,7 @@ def changed_files(directory: Path, written: Path, seen_as: str, bytes_max: int) 
     files = {name: status.st_ino for name, status in statuses.items() if status.st_nlink > 1}
     counts = Counter(files.values())
     report[HARD_LINKED] = [name for name, inode in files.items() if counts[inode] > 1]
-    parents = {parent for name in (*changed, *report[DELETED]) for parent in parents_of(name) if parent in statuses}
+    parents = all_parents((*changed, *report[DELETED])) & statuses.keys()
     return sorted({*changed, *parents}), encode_report(report)
 
 
@@ -143,7 +144,7 @@ def inherit(
     deleted = {name for name in _deleted_names(earlier) if name not in statuses and accept(name, "")}
     present = {name: _received(manifest, name) for name in manifest}
     present |= {name: content_in(versions[-1]) for name, versions in report.items() if versions}
-    deleted -= {parent for name, content in present.items() if content for parent in parents_of(name)}
+    deleted -= all_parents(name for name, content in present.items() if content)
     for name in deleted:
         if name.rpartition("/")[0] in directories:
             _delete(directory, name, layers)
@@ -170,14 +171,16 @@ def remove_artifacts(directory: Path, patterns: Sequence[str]) -> None:
 def hide_deleted_artifacts(directory: Path, layers: Sequence[Path], patterns: Sequence[str]) -> None:
     """Hide the artifacts in the lower layers that are missing from the checkpoint in the upper `directory`."""
     pending = [(layer, name) for layer in layers for name in declared_paths(layer, patterns)]
+    checked = ""
     while pending:
         layer, name = pending.pop()
-        for parent in sorted(parents_of(name)):
+        for parent in new_parents(name, checked):
             if not os.path.lexists(directory / parent):
                 _replace(layer / parent, directory / parent, (layer / parent).lstat())
             elif not _is_directory(directory / parent):
                 break
         else:
+            checked = name
             if not os.path.lexists(directory / name):
                 _delete(directory, name, layers)
             elif _is_directory(directory / name) and _is_directory(layer / name):
