@@ -80,6 +80,7 @@ def compare(options: argparse.Namespace, volume: Path, plain: Path) -> None:
     rival = timed(*restic, "restore", "latest", "--target", plain / "restored")
     print(f"sync after restic's restore, which Fofoca's time includes: {timed('sync', '-f', plain).wall_s:.2f} s")
     report("restore", timed(command(), "volume", "restore", "data", "--as", "restored"), rival)
+    timed(*backups, "set", "restored", "--every", "never")  # Its automatic backup would run during the next step.
     timed("diff", "--recursive", volume, volume.with_name("restored"))
 
     (volume / "changing").write_text("\n".join(random.Random(0).sample(names, min(options.changed, len(names)))))
