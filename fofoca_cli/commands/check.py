@@ -107,7 +107,7 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     nodes would lose their quorum or their job records.
 
     If this host stores user volumes or system containers, which exist nowhere else, --for-good asks for confirmation
-    on a terminal and prints a warning in a script.
+    on a terminal, and otherwise requires --leave-volumes.
     """
     require_linux("`fofoca node shutdown`")
     if (force or leave_volumes) and not for_good:
