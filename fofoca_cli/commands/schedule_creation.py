@@ -7,7 +7,7 @@ import click
 from fofoca_cli.commands.submit import submit
 from fofoca_cli.options.job import JobCommand
 
-ONLY_FOR_JOBS = "workflow", "pip", "test_only", "sync", "wait"
+ONLY_FOR_JOBS = "workflow", "pip", "test_only", "sync", "wait", "rerun", "no_resume", "start_from"
 
 
 class ScheduleCommand(JobCommand):
@@ -36,4 +36,6 @@ def create(**given: Any) -> None:
     if given["every"] is None:
         raise click.UsageError("A schedule needs --every, such as --every day@03:00.")
     assert submit.callback is not None
-    submit.callback(**given, workflow=None, pip=(), test_only=False, wait=False)
+    submit.callback(
+        **given, workflow=None, pip=(), test_only=False, wait=False, rerun=None, no_resume=False, start_from=()
+    )

@@ -150,6 +150,7 @@ class JobCommand(click.Command):
     )  # fmt: skip
     """The common and command-specific options that the short help omits."""
     also_in_short_help: tuple[str, ...] = ("each_row", "upload", "artifact", "retries", "chdir")
+    first_in_short_help: tuple[str, ...] = ()
 
     def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         """Write the common options. For --help-all, also write the other options, grouped by topic."""
@@ -161,8 +162,9 @@ class JobCommand(click.Command):
         ungrouped = [name for name in records if name not in grouped]
         sections = {**groups(), COMMON: [*groups()[COMMON], *ungrouped]}
         if not ctx.meta.get(FULL_HELP):
-            names = [*groups()[COMMON], *self.also_in_short_help, *ungrouped]
-            sections = {COMMON: [name for name in names if name not in self.only_in_full_help]}
+            ungrouped.sort(key=lambda name: name == "help_all")
+            names = [*self.first_in_short_help, *groups()[COMMON], *self.also_in_short_help, *ungrouped]
+            sections = {COMMON: [name for name in dict.fromkeys(names) if name not in self.only_in_full_help]}
         for title, names in sections.items():
             rows = [records[name] for name in names if name in records]
             if rows:
@@ -183,6 +185,7 @@ class SubmitCommand(JobCommand):
     """A command for batch jobs, which rarely need ports or volumes."""
 
     only_in_full_help = (*JobCommand.only_in_full_help, "publish", "volume", "no_resume", "start_from", "every")
+    first_in_short_help = ("cpu", "memory", "gpus", "time", "wait", "name", "image", "sync", "array", "each_row")
     also_in_short_help = (*JobCommand.also_in_short_help, "dependency", "checkpoint_every")
 
 

@@ -1,5 +1,7 @@
 """Tests for shell completion, suggestions for misspellings, and the order of options in help."""
 
+import re
+
 import click
 import pytest
 from click.shell_completion import ShellComplete, get_completion_class
@@ -128,6 +130,15 @@ def test_help_is_short_and_help_all_has_the_other_options(fofoca, command):
     assert ("--swap" in short, "--swap" in full) == (False, True)
     if command == "submit":
         assert ("--dependency" in short, "--checkpoint-every" in short, "--volume" in short) == (True, True, False)
+
+
+def test_help_of_submit_begins_with_the_most_used_options(fofoca):
+    names = re.findall(r"(?m)^  (?:-\w, )*--([\w-]+)", fofoca("submit", "--help").out)
+    assert (names[:5], names[-2:]) == (["cpu", "memory", "gpus", "time", "wait"], ["help", "help-all"])
+
+
+def test_help_of_schedule_create_has_no_options_of_reruns(fofoca):
+    assert not re.findall(r"--(?:rerun|no-resume|from) ", fofoca("schedule", "create", "--help-all").out)
 
 
 WITHOUT_JSON = """
