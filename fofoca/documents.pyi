@@ -253,6 +253,7 @@ class CapacityDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
     gpus: int
+    gpu_parts_milli: int
 
 class CertificateBody(TypedDict):
     chain: str
@@ -475,6 +476,7 @@ class ForecastJobDocument(TypedDict):
     tasks: int
     now: str
     then: str
+    effect: str
 
 class ForecastWaitsDocument(TypedDict):
     started_jobs: int
@@ -823,6 +825,7 @@ class JobCountsDocument(TypedDict):
     cpu_milli: int
     memory_bytes: int
     gpus: int
+    gpu_parts_milli: int
 
 class JobDocument(TypedDict):
     id: int
@@ -1010,6 +1013,7 @@ class NodeDocument(TypedDict):
     address: str
     accepting: bool
     draining: bool
+    drain_deadline_unix_s: int | None
     condition: str
     trouble: str
     suspect: str
@@ -1109,6 +1113,7 @@ class PartialNodeDocument(TypedDict, total=False):
     address: ReadOnly[str]
     accepting: ReadOnly[bool]
     draining: ReadOnly[bool]
+    drain_deadline_unix_s: ReadOnly[int | None]
     condition: ReadOnly[str]
     trouble: ReadOnly[str]
     suspect: ReadOnly[str]
@@ -1707,6 +1712,7 @@ class ServiceDocument(TypedDict):
     monitoring: NotRequired[str]
     update_failure: NotRequired[str]
     definition: NotRequired[dict[str, Any]]
+    stop_first_versions: NotRequired[list[int]]
     pins: NotRequired[str]
     would_fail: NotRequired[str]
     warnings: NotRequired[list[str]]
@@ -2117,6 +2123,7 @@ class VolumeRestoreBody(TypedDict):
 
 class WaitReasonDocument(TypedDict):
     reason: str
+    lacks: str
     jobs: int
     tasks: int
     unschedulable: int

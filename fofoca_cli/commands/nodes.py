@@ -403,13 +403,21 @@ def _label_notes(labels: dict[str, str]) -> list[str]:
     ]
 
 
+def describe_drain_deadline(node: NodeDocument) -> str:
+    deadline_unix_s = node.get("drain_deadline_unix_s")
+    if deadline_unix_s is None:
+        return "no deadline"
+    remaining_s = deadline_unix_s - time.time()
+    return f"deadline in {output.duration(remaining_s)}" if remaining_s > 0 else "deadline passed"
+
+
 def _lost_host_row(node: NodeDocument) -> list[Any]:
     """Return the row for a failed host.
 
     Its amounts, work state and version are omitted, because they are those of its failover node.
     """
     failover_node = node["labels"][FAILOVER_LABEL]
-    notes = [f"{failover_node} has taken over its jobs"] if node.get("stand_in") else []
+    notes = [f"{failover_node} manages the records of its jobs"] if node.get("stand_in") else []
     notes += filter(None, [node.get("condition")])
     if node.get("leader"):
         notes.insert(0, f"queue leader (running on {failover_node})")
@@ -432,6 +440,8 @@ def _node_row(node: NodeDocument, omitted: Collection[str] = ()) -> list[Any]:
     condition = node.get("condition", "" if is_open or node.get("trouble") else "cordoned")  # Release 0.10 has none.
     power = node.get("power")
     notes += filter(None, [": ".join(filter(None, [condition, node.get("trouble")])), power and power["error"]])
+    if condition == "draining" and node.get("drain_deadline_unix_s") is not None:
+        notes.append(describe_drain_deadline(node))
     if node.get("closed_for"):
         notes.append(f"reason: {node['closed_for']}")
     notes += [f"{name} {counts}" for name, counts in _extra_counts(node).items() if name not in omitted]

@@ -4,11 +4,14 @@ import click
 import msgspec
 
 from cluster.operations import Line
-from fofoca.documents import OperationDocument
+from fofoca.documents import NodeDocument, OperationDocument, ServiceDocument
 from fofoca_cli import operating, output
 from fofoca_cli.bulk import for_each
+from fofoca_cli.commands.nodes import describe_drain_deadline
 from fofoca_cli.support import connect
 from node.base.plain_text import printable
+from node.operations.service_status import described
+from scheduler.model.formatting import pluralize
 
 id_argument = click.argument("id_", metavar="ID")
 print_operations = output.Table[OperationDocument](
@@ -34,10 +37,36 @@ def operation() -> None:
 @operation.command("ls", short_help="List running and recent operations.")
 @click.option("--owner", metavar="USER", help="List only this user's operations.")
 @connect.connection_options
-@output.json_option(print_operations)
-def list_operations(owner: str | None) -> list[OperationDocument]:
-    """List your running and recent operations. Operators see those of all users."""
-    return connect.agents().list_operations(owner=owner).json()
+@click.option("--json", "as_json", is_flag=True, help="Print JSON, without the drains and releases.")
+def list_operations(owner: str | None, as_json: bool) -> None:
+    """List your running and recent operations. Operators see those of all users.
+
+    A second table has the drains and the releases of services that are in progress. They have no ID, because nodes and
+    service controllers perform them.
+    """
+    agents = connect.agents()
+    operations = agents.list_operations(owner=owner).json()
+    if as_json:
+        output.print_json(operations)
+        return
+    print_operations(operations)
+    nodes = [] if owner else agents.list_nodes().json()
+    changes = [_drain_row(node) for node in nodes if node.get("condition") == "draining"]
+    services = map(described, agents.list_services(owner=owner).json())
+    changes += [_release_row(service) for service in services if service["state"] == "updating" and service["replicas"]]
+    if changes:
+        print()
+        output.print_table(["IN PROGRESS", "STATE", "DETAILS"], changes)
+
+
+def _drain_row(node: NodeDocument) -> list[str]:
+    left = node.get("trouble") or f"{node['containers']} {pluralize('task', node['containers'])} left"
+    return [f"drain of {node['name']}", node["condition"], f"{left}, {describe_drain_deadline(node)}"]
+
+
+def _release_row(service: ServiceDocument) -> list[str]:
+    details = ". ".join(filter(None, (service["readiness"], service["reason"])))
+    return [f"release {service['version']} of {service['owner']}/{service['name']}", service["status"], details]
 
 
 @operation.command("show", short_help="Show an operation.")

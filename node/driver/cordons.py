@@ -45,7 +45,10 @@ class Cordon(msgspec.Struct, frozen=True):
         closed_for = report.closed_for if self.draining else NO_REASON
         if self.reason:
             closed_for = self.reason[:REASON_CHARS_MAX], self.by, int(self.unix_s)
-        return replace(report, accepting=self.accepting, draining=self.draining, closed_for=closed_for)
+        deadline = None if self.deadline_s is None else int(self.unix_s + self.deadline_s)
+        return replace(
+            report, accepting=self.accepting, draining=self.draining, closed_for=closed_for, drain_unix_s=deadline
+        )
 
 
 CORDONS = Kind("cordons", Cordon, is_backed_up=False)

@@ -322,9 +322,9 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
 
 
 def display_state(status: ServiceDocument, *, on_terminal: bool = False) -> str:
-    """Return the API's `status`. Scripts expect `down` for a failed host, which looks like a frozen agent."""
+    """Return the API's `status`. Scripts expect `down` if no instance is ready, even if the agent is only frozen."""
     words = described(status)["status"]
-    return "down" if words == "unconfirmed" and not on_terminal else words
+    return "down" if words == "unconfirmed" and not (on_terminal or status["ready"]) else words
 
 
 def ready_count(status: ServiceDocument) -> str:

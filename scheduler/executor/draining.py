@@ -27,6 +27,7 @@ DRAIN_KEY = "accepting"
 POWER_KEY = "closed for power"
 """The `META` row that exists while the host is not awake. A restarted agent needs it until it has read the store."""
 HOMES_LISTED_MAX = 3
+REPORTED_UNIX_S_MAX = 1 << 40
 
 
 class DrainRecord(msgspec.Struct, frozen=True, array_like=True):
@@ -167,6 +168,9 @@ class DrainState(NodePart):
     def _set(self, fx: Effects, accepting: bool, draining: bool, deadline_unix_s: float | None) -> None:
         self._timers.cancel(("drain", None))
         self._deadline_unix_s = deadline_unix_s
+        self._reporter.drain_unix_s = (
+            None if deadline_unix_s is None else int(min(deadline_unix_s, REPORTED_UNIX_S_MAX))
+        )
         self.is_cordoned = not accepting
         self._is_draining = draining
         self._apply()

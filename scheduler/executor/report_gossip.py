@@ -152,7 +152,7 @@ def _site_growth(report: Report) -> Resources:
 def _urgent_fields(report: Report) -> tuple[object, ...]:
     """Return the fields whose changes must be published at once."""
     faults = report.trouble, report.failing, report.withdrawals
-    return report.largest, report.labels, report.accepting, report.draining, faults
+    return report.largest, report.labels, report.accepting, report.draining, report.drain_unix_s, faults
 
 
 def _non_load_fields(report: Report) -> tuple[object, ...]:

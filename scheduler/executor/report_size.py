@@ -65,7 +65,7 @@ def labels_fit(node: str, allocatable: Resources, labels: Mapping[str, str]) -> 
 def _split(report: Report) -> LabelSplit:
     # The load is part of SPARE_BYTES. Counting it twice would stop an agent from restarting while tasks are running.
     idle = msgspec.structs.replace(report, committed=Resources(), used=Resources(), containers=0, spare=None)
-    bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None)
+    bare = msgspec.structs.replace(idle, ends=(), tiers=(), trouble="", failing=None, sites=None, drain_unix_s=None)
     bare = msgspec.structs.replace(bare, runs="", all_runs="", runs_digest=None, withdrawn=(), withdrawals=())
     bare = msgspec.structs.replace(bare, allocatable=without_internal(report.allocatable))
     excess = len(encode_gossip(bare)) + SPARE_BYTES - REPORT_BYTES_MAX
@@ -104,7 +104,7 @@ def encode_bounded(report: Report) -> bytes:
         {"ends": (), "tiers": ()},
         {"withdrawals": ()},
         no_tags,
-        {"trouble": "", "failing": None},
+        {"trouble": "", "failing": None, "drain_unix_s": None},
         {"committed": whole},
         {"spare": None, "sites": None, "gpu_load": None},
         {"runs_digest": None, "withdrawn": ()},

@@ -97,6 +97,7 @@ class NodeReporter(Component):
         self.accepting = True
         self.draining = False
         self.cordon_reason = NO_REASON
+        self.drain_unix_s: int | None = None
         self.tiers: tuple[PreemptibleCapacity, ...] = ()
         self.epoch = 0
         self._timers.handle(report=self.on_timer, shortage=self.on_shortage_timer, failing=self._on_failing_timer)
@@ -161,6 +162,7 @@ class NodeReporter(Component):
             clock_off_s=self.clock_check.offset_s,
             orphans=self._hooks.orphans(),
             closed_for=self.cordon_reason,
+            drain_unix_s=self.drain_unix_s,
             failing=self._failing,
             outlook=outlook,
             spare=(headroom.cpu_milli, headroom.memory_bytes),

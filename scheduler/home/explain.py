@@ -148,7 +148,7 @@ def explain(
     view = diagnoses.view
     unfit = describe_unfit(job, now) if job.waiting else []
     own_reasons = () if job.pending_reasons or unfit else self_imposed_reasons(job)
-    diagnosis = EMPTY_DIAGNOSIS if job.finished or own_reasons else _diagnose(job, diagnoses, reserved)
+    diagnosis = EMPTY_DIAGNOSIS if job.finished or own_reasons else diagnose_job(job, diagnoses, reserved)
     unfinished = list(islice(job.live, TASKS_SHOWN))
     placed = tuple(_placed(job, index) for index in unfinished)
     pending = job.waiting
@@ -293,7 +293,9 @@ def self_imposed_reasons(job: Job) -> tuple[PendingReason, ...]:
     return (PendingReason("pause", "backing off before the next attempt"),)
 
 
-def _diagnose(job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap, *, when_idle: bool = False) -> Diagnosis:
+def diagnose_job(
+    job: Job, diagnoses: DiagnosisCache, reserved: ReservedNodeMap, *, when_idle: bool = False
+) -> Diagnosis:
     """Diagnose the placement of one task, or of a gang's tasks for one node."""
     amount = job.next_spec.node_request
     constraints = next_task_constraints(job, requirements(job.spec), diagnoses.view)
@@ -307,7 +309,7 @@ def unschedulable_reasons(
 ) -> list[str]:
     """Return the reasons why a job could not start even if the cluster were idle. The list is empty if it could."""
     job = _after_topology_wait(job) or job
-    diagnosis = _diagnose(job, diagnoses, reserved, when_idle=True)
+    diagnosis = diagnose_job(job, diagnoses, reserved, when_idle=True)
     needed = job.spec.gang.nodes if job.spec.gang is not None else 1
     if diagnosis.able < needed:
         return describe_causes(job, diagnosis)
@@ -318,7 +320,7 @@ def unschedulable_reasons(
 
 def main_unschedulable_reason(job: Job, diagnoses: DiagnosisCache) -> str:
     """Return the main reason why a job could not start even if the available nodes were idle, or "" if it could."""
-    return _describe_unschedulable(job, _diagnose(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses)
+    return _describe_unschedulable(job, diagnose_job(job, diagnoses, NO_RESERVED_NODES, when_idle=True), diagnoses)
 
 
 def _after_topology_wait(job: Job) -> Job | None:

@@ -150,6 +150,8 @@ class Report(msgspec.Struct, frozen=True, gc=False, omit_defaults=True):
     """The devices that are not allocatable until they have recovered, as in `Resources.extra`."""
     withdrawals: tuple[Withdrawal, ...] = ()
     """The reasons for `withdrawn`, if the report has space for them."""
+    drain_unix_s: int | None = None
+    """The deadline of the node's drain, if it has one."""
 
     @property
     def lacks_tags(self) -> bool:

@@ -11,6 +11,7 @@ from scheduler.components import Components
 from scheduler.home.jobs import Job
 from scheduler.home.task_records import PackedRecords, attempt_nodes
 from scheduler.model.allocated import count_gpus
+from scheduler.model.gpus import GPU, counted_parts, part_on
 from scheduler.model.job import State
 from scheduler.model.ranges import positions_in
 from scheduler.model.resources import NOTHING, Resources
@@ -91,7 +92,7 @@ class JobIndex:
 
     def _new_entry(self, job: Job, inputs: object, reasons: ListedReasons) -> _Entry:
         presumed_running = self._parts.home.batch_grace.presumed_running(job) if job.resumed else ()
-        facets = job_facets(job, presumed_running)
+        facets = job_facets(job, presumed_running, self._allocatable)
         shape = reasons.shape_of(job) if facets.waits_for in ("resources", "priority") else None
         entry = _Entry(facets, inputs, shape)
         if job.id in self._parts.home.jobs:
@@ -103,13 +104,20 @@ class JobIndex:
             return entry.facets
         try:
             found = reasons.find(entry.shape, job)
+            waits_for_nodes = not found.reservations and (found.unschedulable or entry.facets.waits_for == "resources")
+            lacks = reasons.lacking(entry.shape, job) if waits_for_nodes else ""
         except Exception as bug:  # noqa: BLE001 (one job must not fail the search)
             self._parts.on_unexplained(job.id, bug)
             return entry.facets
         if found == NO_NODE_REASONS:
-            return entry.facets
+            return replace(entry.facets, lacks=lacks) if lacks else entry.facets
         counts = replace(entry.facets.counts, unschedulable=int(bool(found.unschedulable)))
-        return replace(entry.facets, counts=counts, waits_for="reservation" if found.reservations else "resources")
+        kind = "reservation" if found.reservations else "resources"
+        return replace(entry.facets, counts=counts, waits_for=kind, lacks=lacks)
+
+    def _allocatable(self, name: str) -> Resources:
+        node = self._parts.view.get(name)
+        return node.report.allocatable if node is not None and node.report is not None else NOTHING
 
 
 def _step_state(job: Job) -> str:
@@ -119,12 +127,17 @@ def _step_state(job: Job) -> str:
     return State.SUCCEEDED.value if whole else REMOVED  # The rerun would have repeated any unsuccessful task.
 
 
-def job_facets(job: Job, presumed_running: Collection[int] = ()) -> JobFacets:
-    """Return the facets of a live or archived job, without the reasons that depend on the nodes."""
+def job_facets(
+    job: Job, presumed_running: Collection[int] = (), allocatable_of: Callable[[str], Resources] = lambda _: NOTHING
+) -> JobFacets:
+    """Return the facets of a live or archived job, without the reasons that depend on the nodes.
+
+    `allocatable_of` returns a node's resources, which determine the share of a GPU that a part is.
+    """
     record = job.record
     spec = record.spec
     state = State.RUNNING if presumed_running else job.state
-    counts = ONE_JOB if state.final else _counts(job, presumed_running)
+    counts = ONE_JOB if state.final else _counts(job, presumed_running, allocatable_of)
     facets = JobFacets(
         id=record.id,
         name=spec.name,
@@ -168,10 +181,11 @@ def counts_of(running_tasks: int, waiting_tasks: int, allocated: Resources) -> J
         cpu_milli=allocated.cpu_milli,
         memory_bytes=allocated.memory_bytes,
         gpus=count_gpus(allocated),
+        gpu_parts_milli=round(1000 * counted_parts(allocated).get(GPU, 0)),
     )
 
 
-def _counts(job: Job, presumed_running: Collection[int]) -> JobCounts:
+def _counts(job: Job, presumed_running: Collection[int], allocatable_of: Callable[[str], Resources]) -> JobCounts:
     if not job.tasks and not job.ranges and job.gangs is None:
         return counts_of(0, job.waiting, NOTHING)
     tasks = task_counts(job)
@@ -181,10 +195,10 @@ def _counts(job: Job, presumed_running: Collection[int]) -> JobCounts:
     for bound in job.ranges.values():
         running = min(bound.slots, len(bound.left))
         in_ranges += running
-        allocated += job.range_spec(bound).request * running
+        allocated += part_on(job.range_spec(bound).request, allocatable_of(bound.node)) * running
     for index in job.live:
         if job.tasks[index].state is State.RUNNING or index in presumed_running:
-            allocated += job.request_of(index)
+            allocated += part_on(job.request_of(index), allocatable_of(job.tasks[index].node))
     unrecorded = min(tasks[State.PENDING], len(presumed_running) + in_ranges)
     return counts_of(tasks[State.RUNNING] + unrecorded, tasks[State.PENDING] - unrecorded, allocated)
 

@@ -30,6 +30,7 @@ GROUPS = {
     "partition": "partitions",
     "node": "nodes",
     "waits_for": "waits_for",
+    "lacks": "lacks",
 }
 """The field of `JobFacets` for each name by which counts can be grouped."""
 
@@ -38,7 +39,8 @@ class JobCounts(msgspec.Struct, frozen=True, gc=False):
     """The totals of a set of jobs.
 
     `running` and `waiting` count the jobs that have such tasks, so an array can be in both. `waiting` includes the
-    `unschedulable` jobs. `cpu_milli`, `memory_bytes` and `gpus` are the requests of the running tasks.
+    `unschedulable` jobs. `cpu_milli`, `memory_bytes` and `gpus` are the requests of the running tasks. `gpus` counts
+    whole GPUs, and `gpu_parts_milli` the parts of GPUs in thousandths.
     """
 
     jobs: int = 0
@@ -50,6 +52,7 @@ class JobCounts(msgspec.Struct, frozen=True, gc=False):
     cpu_milli: int = 0
     memory_bytes: int = 0
     gpus: int = 0
+    gpu_parts_milli: int = 0
 
     def __add__(self, other: JobCounts) -> JobCounts:
         return JobCounts(*map(add, astuple(self), astuple(other)))
@@ -83,6 +86,8 @@ class JobFacets(msgspec.Struct, frozen=True, array_like=True, gc=False):
     counts: JobCounts
     step_state: str = ""
     """The state that a rerun which only removes tasks gives its step: `REMOVED`, or else succeeded."""
+    lacks: str = ""
+    """What the nodes lack for a job that waits for resources. See `ListedReasons.lacking`."""
 
     @property
     def finished(self) -> bool:
@@ -131,6 +136,7 @@ class JobSearch(msgspec.Struct, frozen=True, kw_only=True):
     node: str = ""
     workflow: str = ""
     waits_for: str = ""
+    lacks: str = ""
     words: tuple[str, ...] = ()
     """Case-folded words that must all occur in `JobFacets.text`."""
     ids: frozenset[int] = frozenset()
@@ -150,7 +156,7 @@ class JobSearch(msgspec.Struct, frozen=True, kw_only=True):
     def bounds(self) -> JobFilter:
         """The job list's filter for this search. It includes all matches, and `select` narrows its result."""
         states = self.states - {WAITING, UNSCHEDULABLE}
-        if states != self.states or (not states and (self.unschedulable or self.waits_for)):
+        if states != self.states or (not states and (self.unschedulable or self.waits_for or self.lacks)):
             states |= UNFINISHED
         return JobFilter(
             owner=self.owner or None,
@@ -173,6 +179,7 @@ class JobSearch(msgspec.Struct, frozen=True, kw_only=True):
             (self.workflow, lambda job: job.workflow == self.workflow),
             (self.lists_steps, lambda job: job.workflow),
             (self.waits_for, lambda job: job.waits_for == self.waits_for),
+            (self.lacks, lambda job: job.lacks == self.lacks),
             (self.unschedulable is not None, lambda job: job.counts.unschedulable == self.unschedulable),
             (self.states & {WAITING, UNSCHEDULABLE}, self._has_state),
         ]

@@ -5,12 +5,13 @@ from weakref import WeakValueDictionary
 
 from msgspec.structs import replace
 
-from scheduler.home.explain import main_unschedulable_reason, unschedulable_reasons
+from scheduler.home.explain import diagnose_job, main_unschedulable_reason, unschedulable_reasons
 from scheduler.home.jobs import Job
 from scheduler.home.partition_reasons import in_all_partitions
 from scheduler.home.unfit_nodes import exclude_unfit_nodes
+from scheduler.model.resources import WHOLE_NODE
 from scheduler.model.settings import Reservation
-from scheduler.placement.diagnosis import DiagnosisCache
+from scheduler.placement.diagnosis import NO_RESERVED_NODES, Diagnosis, DiagnosisCache
 from scheduler.placement.requirements import requirements
 from scheduler.queries.views import JobSummary
 from scheduler.settings.job_policy import JobPolicy
@@ -57,6 +58,7 @@ class ListedReasons:
         self._shapes = shapes
         self._has_reservations = any(policy.settings.of_kind(Reservation))
         self._unschedulable: dict[Shape, NodeReasons] = {}
+        self._lacking: dict[Shape, str] = {}
         self._is_blocked: dict[object, bool] = {}
         self.scans = 0
 
@@ -87,6 +89,17 @@ class ListedReasons:
             return NodeReasons(reasons.unschedulable, names)
         return reasons
 
+    def lacking(self, shape: Shape, job: Job) -> str:
+        """Return what the nodes lack for a job of this shape, or "" if that is not known.
+
+        The result is `matching nodes`, `available nodes`, or resources such as `cpu and memory`. A job that waits in
+        several partitions is checked in its first one.
+        """
+        if shape not in self._lacking:
+            diagnosis = diagnose_job(job, self._diagnoses, NO_RESERVED_NODES)
+            self._lacking[shape] = _lacking(diagnosis, job.spec.gang.nodes if job.spec.gang is not None else 1)
+        return self._lacking[shape]
+
     def _scan(self, shape: Shape, job: Job) -> NodeReasons:
         if self.scans >= DIAGNOSED_SHAPES_MAX or exclude_unfit_nodes(job):
             return NO_NODE_REASONS
@@ -108,3 +121,18 @@ class ListedReasons:
             is_unschedulable = all(unschedulable_reasons(option, self._diagnoses, reserved) for option in options)
             self._is_blocked[key] = is_unschedulable and not unschedulable_reasons(job, self._diagnoses)
         return names if self._is_blocked[key] else ()
+
+
+def _lacking(diagnosis: Diagnosis, nodes_needed: int) -> str:
+    if diagnosis.fitting >= nodes_needed:
+        return ""
+    # Finished tasks help only on the nodes that are large enough. Without enough of those, only the size matters.
+    can_wait = diagnosis.able >= nodes_needed
+    exhausted = diagnosis.exhausted()
+    nodes = {short.dimension: short.nodes - short.never if can_wait else short.never for short in exhausted}
+    if most := max(nodes.values(), default=0):
+        names = ("idle nodes" if name == WHOLE_NODE else name for name in nodes if nodes[name] == most)
+        return " and ".join(sorted(names))
+    if diagnosis.short_headrooms:
+        return "memory"
+    return "available nodes" if diagnosis.disabled() else "matching nodes"

@@ -5,7 +5,8 @@ from collections.abc import Iterable
 import msgspec
 
 from scheduler.model.allocated import count_gpus
-from scheduler.model.gpu_packing import as_whole_gpus
+from scheduler.model.gpu_packing import as_gpu_fractions, as_whole_gpus
+from scheduler.model.gpus import GPU
 from scheduler.model.resources import Resources
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import ALL_NODES
@@ -16,11 +17,12 @@ from scheduler.settings.store import ClusterSettings
 
 
 class Capacity(msgspec.Struct, frozen=True):
-    """An amount of physical resources, without overcommit."""
+    """An amount of physical resources, without overcommit. `gpu_parts_milli` is the free rest of shared GPUs."""
 
     cpu_milli: int
     memory_bytes: int
     gpus: int
+    gpu_parts_milli: int = 0
 
 
 class PartitionView(msgspec.Struct, frozen=True, kw_only=True):
@@ -54,6 +56,8 @@ def partition_views(view: ClusterView, settings: ClusterSettings) -> list[Partit
 def _partition_view(name: str, partition: Partition, view: ClusterView) -> PartitionView:
     nodes = [node for node in view.nodes() if first_unmet(partition.constraints, node.labels) is None]
     available = [node.report for node in nodes if node.report is not None and node.usable]
+    free = _total(report.allocatable - as_whole_gpus(report.committed) for report in available)
+    unused_parts = sum(_free_parts(report.committed) for report in available)
     return PartitionView(
         name=name,
         default=partition.default,
@@ -62,8 +66,13 @@ def _partition_view(name: str, partition: Partition, view: ClusterView) -> Parti
         nodes=len(nodes),
         available_nodes=len(available),
         capacity=_total(node.report.allocatable for node in nodes if node.report is not None),
-        free=_total(report.allocatable - as_whole_gpus(report.committed) for report in available),
+        free=msgspec.structs.replace(free, gpu_parts_milli=round(1000 * unused_parts)),
     )
+
+
+def _free_parts(committed: Resources) -> float:
+    """Return how much of a node's shared GPUs is free."""
+    return as_whole_gpus(committed).get(GPU) - as_gpu_fractions(committed).get(GPU, 0) if committed.extra else 0
 
 
 def _total(amounts: Iterable[Resources]) -> Capacity:

@@ -64,7 +64,7 @@ def capacity(nodes: list[Document]) -> Document:
 
     total = {"name": "batch", "nodes": {"running": len(nodes), "asleep": 0, "unreachable": 0}, "waiting_jobs": 5}
     total |= {"cpu": balance("cpu_milli"), "memory": balance("memory_bytes"), "gpus": balance("gpus")}
-    waiting = [{"reason": "resources", "jobs": 5, "tasks": 8, "unschedulable": 1}]
+    waiting = [{"reason": "resources", "lacks": "cpu", "jobs": 5, "tasks": 8, "unschedulable": 1}]
     return {"total": total, "partitions": [total], "waiting": waiting, "underusing": []}
 
 

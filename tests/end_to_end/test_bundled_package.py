@@ -243,7 +243,7 @@ def test_reinstallation_restarts_only_the_agent(cluster: Cluster, node: str) -> 
 def test_job_survives_while_its_home_node_and_etcd_member_are_down(cluster: Cluster) -> None:
     job = cluster["n1"].ok(f"fofoca submit --hold {SMALL_CONTAINER} -- echo survived 2>/dev/null").strip()
     cluster["n1"].ok("ip link set eth0 down")
-    wait_for_output(cluster["n3"], "fofoca node ls", "has taken over")
+    wait_for_output(cluster["n3"], "fofoca node ls", "manages the records")
     assert "survived" in cluster["n3"].ok(f"fofoca release {job} && fofoca wait {job} && fofoca logs {job}")
     cluster["n1"].ok("ip link set eth0 up")
     fresh_systems.wait_for_redundancy(cluster["n1"])

@@ -1,6 +1,7 @@
 """The Capacity page with its what-if form, and the GPUs on the pages of jobs and nodes, in a browser against a lab."""
 
 import json
+import re
 from collections.abc import Iterator
 from urllib.parse import urlsplit
 
@@ -94,10 +95,20 @@ def test_capacity_shows_ratios_waits_and_unused_requests(browser: Browser) -> No
     gpus = cells(browser, ".balance [data-key=gpus]")
     assert (gpus["physical"], gpus["used"]) == ("2", "0.8")
     assert 1 < float(gpus["requested"]) < 2
-    assert (
-        cells(browser, "[data-key='for resources']")["jobs"] == cells(browser, "[data-key='for hold']")["jobs"] == "1"
-    )
+    assert cells(browser, "[data-key='for cpu']")["jobs"] == cells(browser, "[data-key='for hold']")["jobs"] == "1"
+    assert cells(browser, "[data-key='for cpu']")["waiting for"] == "CPU"
     assert " of 3 (" in cells(browser, "[aria-label='Unused requests'] tbody tr")["CPU cores used"]
+    browser.click("[data-key='for cpu'] a")
+    browser.until_text("1 job waiting")
+    look(browser, "waiting")
+
+
+def test_first_page_counts_parts_of_gpus(browser: Browser) -> None:
+    show(browser, "cluster", "free GPUs")
+    held = float(cells(browser, "[aria-label=Users] tbody tr")["GPUs"])
+    free = float(cells(browser, "[aria-label=Partitions] tbody tr")["free GPUs"].removesuffix(" of 2"))
+    assert (1 < held < 2, held + free) == (True, pytest.approx(2, abs=0.011))
+    look(browser, "first-page")
 
 
 @pytest.mark.parametrize(
@@ -111,11 +122,29 @@ def test_forecast_agrees_with_the_command(
     printed = lab.ok("sim", "what-if", *options.split(), "--json").json
     now, then = (next(job for job in printed[side]["jobs"] if job["name"] == "next") for side in ("now", "then"))
     row = cells(browser, f"[data-key=forecast] [data-key='{now['job']}']")
-    assert (then["last_s"] < 10, row["with the change"]) == (True, "immediately")
-    assert int(row["today"].removeprefix("in ").partition("m")[0]) == pytest.approx(now["last_s"] // 60, abs=1)
+    assert then["last_s"] < 10
+    effect = re.fullmatch(r"about (?:1h|(\d+)m) earlier", row["effect of the change"])
+    assert int(effect[1] or 60) == pytest.approx(now["last_s"] / 60, abs=1)
     unstarted = str(sum(job["last_s"] is None for job in printed["then"]["jobs"]))
     assert cells(browser, "[data-key=unstarted_jobs]")["with the change"] == unstarted == "1"
     look(browser, "capacity")
+
+
+def test_job_has_the_same_expected_start_on_all_pages(lab: CommandLine, browser: Browser) -> None:
+    def minutes(selector: str) -> int:
+        browser.until_text("in about", selector)
+        return int(re.search(r"in about (?:1h|(\d+)m)", browser.text(selector))[1] or 60)
+
+    job = job_id(lab, "next")
+    show(browser, f"jobs/{job}", "Why is this pending?")
+    on_its_page = minutes("[aria-label=Explanation]")
+    look(browser, "waiting-job")
+    show(browser, "queue/waiting", "in scheduling order")
+    in_the_list = minutes(f".job-list [data-key='{job}']")
+    show(browser, "capacity", "What if")
+    forecast(browser, count=1)
+    in_capacity = minutes(f"[data-key=forecast] [data-key='{job}']")
+    assert [in_the_list, in_capacity] == pytest.approx([on_its_page] * 2, abs=1)
 
 
 def test_forecast_reports_bad_input_and_displaced_tasks(browser: Browser) -> None:

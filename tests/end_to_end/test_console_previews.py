@@ -25,6 +25,21 @@ def test_rollback_is_not_offered_without_an_earlier_healthy_version(lab, browser
     lab.ok("service", "rm", "api")
 
 
+def test_dialogs_follow_the_update_order_and_the_mode(lab, browser):
+    lab.ok("service", "deploy", "solo", *SMALL, "--stop-first", "--", "sleep", 600)
+    visit(browser, "services/lab/solo")
+    browser.click("[data-act=restart]")
+    browser.until_text("so the service is down meanwhile", "#dialog")
+    browser.click("#dialog [type=button]")
+    lab.ok("service", "deploy", "everywhere", *SMALL, "--global", "--", "sleep", 600)
+    visit(browser, "services/lab/everywhere")
+    browser.until_text("everywhere", "h1")
+    browser.click("[data-act=scale]")
+    browser.until_text("a global service runs one instance on each node", "body")
+    for name in ("solo", "everywhere"):
+        lab.ok("service", "rm", name)
+
+
 def test_usage_of_brief_tasks_and_of_reruns(lab, browser):
     job = lab.submit(*SMALL, "--cpu", "500m", "--array", "0-1", "--", "sh", "-c", "exit $FOFOCA_TASK_INDEX")
     assert lab("wait", job).code == 1
@@ -48,5 +63,6 @@ def test_drain_dialog_and_lists_with_a_dead_agent(lab, browser):
     browser.click("#dialog [type=button]")
     visit(browser, "services")
     browser.until_text("1 unconfirmed on n2")
+    assert browser.text("main .state-unconfirmed") == "unconfirmed"
     visit(browser, "queue/running")
     browser.until_text("run on n2, which did not respond")

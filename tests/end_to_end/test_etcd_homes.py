@@ -109,7 +109,7 @@ def test_another_node_takes_over_for_failed_home_until_it_returns(agents: Agents
         assert address_of_n1(n2) == n1.url.removeprefix("http://")
         assert n2.node("n1")["state"] == "failed"
         assert b'fofoca_members{state="failed"} 1.0' in n2.read("/metrics")
-        assert events_of_n1(n2)[-1] == ("node.lost", "still failed: n2 has taken over its jobs")
+        assert events_of_n1(n2)[-1] == ("node.lost", "still failed: n2 manages the records of its jobs")
         assert {job["id"] for job in n2.get("/v1/jobs")} == {elsewhere, held, meanwhile}
         # New jobs get n2's own node number. The failed home's ledger accepts none during failover.
         assert n2.submit(argv=["true"]) % 1000 != held % 1000

@@ -79,7 +79,7 @@ def test_jobs_survive_loss_of_home_without_operator_action(machines: list[Booted
         jobs = json.loads(first.ok("fofoca job ls --name sleep --json 2>/dev/null"))
         return {job["id"]: job["state"] for job in jobs}
 
-    eventually("another stands in", lambda: "has taken over" in first.ok("fofoca node ls"), BULK_TIMEOUT_S)
+    eventually("another stands in", lambda: "manages the records" in first.ok("fofoca node ls"), BULK_TIMEOUT_S)
     eventually("all have ended", lambda: set(states().values()) == {"succeeded"}, BULK_TIMEOUT_S)
     assert states().keys() == ids
     eventually("the service is whole", lambda: re.search("healthy +3/3", first.ok("fofoca service ls")), BULK_TIMEOUT_S)

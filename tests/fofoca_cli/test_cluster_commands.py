@@ -45,7 +45,7 @@ def test_nodes_marks_plain_process_and_failed_over_nodes(fofoca: Callable[..., A
     agent.prepare("GET", "/v1/nodes", nodes)
     _, first, second, third = fofoca("nodes").out.splitlines()
     assert first.endswith("no containers")
-    assert second.endswith("  queue leader (running on n1), n1 has taken over its jobs")
+    assert second.endswith("  queue leader (running on n1), n1 manages the records of its jobs")
     assert "/" not in second, "the amounts that a stand-in reports are not the host's"
     assert "n1" not in third.removeprefix(str(NODE["name"])), "its stand-in is lost, too"
 

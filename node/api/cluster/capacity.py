@@ -20,7 +20,7 @@ from node.peers.fan_out import fan_out
 from scheduler.model.allocated import count_gpus
 from scheduler.model.resources import Resources
 from scheduler.model.spec.queueing import ALL_NODES
-from scheduler.queries.job_search import NO_JOBS, WAITING, JobSearch
+from scheduler.queries.job_search import NO_JOBS, WAITING, JobSearch, SearchResult
 from scheduler.queries.views import HeldTask
 
 USERS_MAX = 20
@@ -60,9 +60,14 @@ class NodesBalanceDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class WaitReasonDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """The jobs with one `waits_for`, and their waiting tasks. `jobs` includes the `unschedulable` ones."""
+    """The jobs with one `waits_for`, and their waiting tasks. `jobs` includes the `unschedulable` ones.
+
+    `lacks` divides the jobs that wait for resources. It is `available nodes`, `matching nodes`, the resources that most
+    suitable nodes lack, such as `cpu and memory`, or empty if that is not known.
+    """
 
     reason: str
+    lacks: str
     jobs: int
     tasks: int
     unschedulable: int
@@ -104,9 +109,8 @@ class ClusterCapacityDocument(msgspec.Struct, frozen=True, kw_only=True):
 @route("GET /v1/capacity", CACHE, headers=MISSING)
 async def show_capacity(context: RequestContext) -> ClusterCapacityDocument:
     """Compare the physical, requested and used resources of each partition. Users see only their own jobs."""
-    found = await ClusterSearch(
-        context, JobSearch(states=frozenset({WAITING}), group_by=("partition", "waits_for"))
-    ).run()
+    groups = ("partition", "waits_for", *(["lacks"] if context.services.jobs.machine.version.allows(11) else []))
+    found = await ClusterSearch(context, JobSearch(states=frozenset({WAITING}), group_by=groups)).run()
     nodes = _decode_nodes(await node_documents.encode_all(context.services))
     nodes = [node for node in nodes if not context.services.hosts.status(node.name).is_removed]
     members: defaultdict[str, list[NodeDocument]] = defaultdict(list)
@@ -117,10 +121,6 @@ async def show_capacity(context: RequestContext) -> ClusterCapacityDocument:
     if any(partition.name == ALL_NODES and partition.nodes for partition in partitions):
         members.setdefault(ALL_NODES, nodes)  # Nodes list only the partitions that an operator has defined.
     by_partition = found.groups.get("partition", {})
-    reasons = [
-        WaitReasonDocument(reason=reason, jobs=jobs.waiting, tasks=jobs.waiting_tasks, unschedulable=jobs.unschedulable)
-        for reason, jobs in found.groups.get("waits_for", {}).items()
-    ]
     total = _balance("", nodes, found.total.waiting)
     return ClusterCapacityDocument(
         total=total,
@@ -128,9 +128,24 @@ async def show_capacity(context: RequestContext) -> ClusterCapacityDocument:
             _balance(partition.name, members[partition.name], by_partition.get(partition.name, NO_JOBS).waiting)
             for partition in partitions
         ],
-        waiting=sorted(reasons, key=lambda row: (-row.jobs, row.reason)),
+        waiting=sorted(_wait_reasons(found), key=lambda row: (-row.jobs, row.reason, row.lacks)),
         underusing=_underusing(await _users(context), total),
     )
+
+
+def _wait_reasons(found: SearchResult) -> list[WaitReasonDocument]:
+    counts = {(reason, ""): jobs for reason, jobs in found.groups.get("waits_for", {}).items()}
+    for lacks, jobs in found.groups.get("lacks", {}).items():
+        if lacks:
+            counts["resources", lacks] = jobs
+            counts["resources", ""] += jobs * -1
+    return [
+        WaitReasonDocument(
+            reason=reason, lacks=lacks, jobs=jobs.waiting, tasks=jobs.waiting_tasks, unschedulable=jobs.unschedulable
+        )
+        for (reason, lacks), jobs in counts.items()
+        if jobs.waiting
+    ]
 
 
 def _balance(name: str, nodes: Sequence[NodeDocument], waiting_jobs: int) -> NodesBalanceDocument:

@@ -243,6 +243,7 @@ def _document(facts: NodeFacts) -> NodeDocument:
         closed_for=closed_for,
         suspect=_describe_failing(*report.failing) if report.failing else "",
         closed_by=closed_by,
+        drain_deadline_unix_s=report.drain_unix_s,
         closed_unix_s=closed_unix_s,
         withdrawn=visible_extra(Resources(extra=report.withdrawn)),
         gpu_load=load and GpuLoadDocument(load.percent and load.percent / 100, load.memory_bytes, load.watts),

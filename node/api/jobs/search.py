@@ -89,6 +89,7 @@ class OverviewDocument(msgspec.Struct, frozen=True, kw_only=True):
     Parameter("state", "string", "only jobs in one of these states, which can include `waiting` and `unschedulable`"),
     Parameter("unschedulable", ("any", "yes", "no"), "select or exclude jobs that could not start on idle nodes"),
     Parameter("waits_for", "string", "only jobs with this `waits_for`"),
+    Parameter("lacks", "string", "only jobs for which the nodes lack this, such as `cpu` or `available nodes`"),
     *PERIOD,
     Parameter("sort", tuple(sort.value for sort in Sort), "sort key"),
     Parameter("reverse", YES, "reverse the order"),
@@ -102,6 +103,8 @@ class OverviewDocument(msgspec.Struct, frozen=True, kw_only=True):
 async def search_jobs(context: RequestContext) -> Response:
     """Filter, sort and count the jobs of all home nodes and of the archive. Users see only their own jobs."""
     search = _read_search(context)
+    if search.lacks or "lacks" in search.group_by:
+        context.services.jobs.machine.version.require(11, "`lacks`")
     cluster = ClusterSearch(context, search)
     found = await cluster.run()
     queue = LeaderQueue(context)
@@ -150,6 +153,7 @@ def _read_search(context: RequestContext) -> JobSearch:
         node=context.text("node"),
         workflow=context.text("workflow"),
         waits_for=context.text("waits_for"),
+        lacks=context.text("lacks"),
         words=read_words(context.text("text")),
         ids=frozenset(read_ids(context.text("ids"))),
         id_prefix=context.text("id_prefix"),

@@ -750,6 +750,8 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
       and otherwise `background`.
     - `update_failure`: why the current version has failed, if it was not rolled back and has not been proved since.
     - `definition`: the body that deploys the current version. It is present when one service is read without `wait_s`.
+    - `stop_first_versions`: the versions for which a rollback, or a restart for `version`, stops each instance before
+      its replacement starts, even if there is capacity for both. It is present with `definition`.
     - `starts`, `changes`: in a deployment plan, the number of additional instances and the fields that differ.
     - `would_fail`: in a deployment plan, the reason why the deployment would fail. It is absent if none is known.
     - `pins`: in a deployment plan, the resolved registry tags as NAME:TAG@DIGEST, separated by semicolons.
@@ -791,6 +793,7 @@ class ServiceDocument(msgspec.Struct, frozen=True, kw_only=True):
     monitoring: str | msgspec.UnsetType = msgspec.UNSET
     update_failure: str | msgspec.UnsetType = msgspec.UNSET
     definition: dict[str, Any] | msgspec.UnsetType = msgspec.UNSET
+    stop_first_versions: list[int] | msgspec.UnsetType = msgspec.UNSET
     pins: str | msgspec.UnsetType = msgspec.UNSET
     would_fail: str | msgspec.UnsetType = msgspec.UNSET
     warnings: list[str] | msgspec.UnsetType = msgspec.UNSET

@@ -44,6 +44,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     - `condition`: cordoned, draining, drained, unhealthy, recent error, about to sleep, about to reboot, or empty.
     - `trouble`: a description of what the node currently cannot do. If it can do nothing, `accepting` is false.
     - `closed_for`: the operator's reason for cordoning or draining the node.
+    - `drain_deadline_unix_s`: the time at which a drain evicts the remaining batch tasks, or null.
     - `suspect`: the evidence, if an array recently avoided the node because its tasks failed only there.
     - `withdrawn`: the number of devices that are not allocatable until they have recovered, by resource.
     - `withdrawals`: the reasons for `withdrawn`. They can be absent if there are very many.
@@ -75,6 +76,7 @@ class NodeDocument(msgspec.Struct, frozen=True, kw_only=True):
     address: str
     accepting: bool
     draining: bool = False
+    drain_deadline_unix_s: int | None = None
     condition: str = ""
     trouble: str = ""
     suspect: str = ""

@@ -30,6 +30,7 @@ from node.base.errors import InvalidValue
 from node.images.reference import join_stack
 from node.images.tag_lookup import TagLookup
 from node.operations.service_status import describe
+from scheduler.core.rollout import RolloutInstance
 from scheduler.model.events import RemoveService, RollBackService, ScaleService
 from scheduler.model.formatting import abbreviate_list
 from scheduler.model.job import JobKind, JobSpec, State
@@ -51,6 +52,7 @@ from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.system_container import root_volume_name
 from scheduler.model.used_options import require_version
 from scheduler.services.monitoring import is_paused
+from scheduler.services.progress import conflicting_versions, stops_first
 from scheduler.services.projects import project_of
 from scheduler.services.requests import replicas_after_deployment
 from scheduler.services.shared_volumes import shared_volume_risks
@@ -151,7 +153,11 @@ async def show(context: RequestContext) -> Any:
         if not wait_s:
             view = _mark_suspect_nodes(context, services.show(key))
             spec = view.service.spec_of(view.service.version) or view.service.versions[-1].spec
-            return msgspec.structs.replace(document(context, view), definition=definition(view.service, spec))
+            return msgspec.structs.replace(
+                document(context, view),
+                definition=definition(view.service, spec),
+                stop_first_versions=_stop_first_versions(view),
+            )
         with context.services.long_polls.by(context.principal.name):
             view = await services.wait(key, revision, wait_s)
             return document(context, _mark_suspect_nodes(context, view))
@@ -430,7 +436,8 @@ def document(context: RequestContext, view: ServiceView) -> ServiceDocument:
     if not (silent and described.readiness):
         return described
     note = f"{len(silent)} unconfirmed on {abbreviate_list(sorted(set(silent)), NAMED_MAX)}"
-    return msgspec.structs.replace(described, readiness=f"{described.readiness}, {note}")
+    words = "unconfirmed" if described.status == "healthy" else described.status
+    return msgspec.structs.replace(described, status=words, readiness=f"{described.readiness}, {note}")
 
 
 def _described(service: ServiceDocument, *, is_paused: bool = False) -> ServiceDocument:
@@ -438,6 +445,20 @@ def _described(service: ServiceDocument, *, is_paused: bool = False) -> ServiceD
     if service.status:
         return service
     return msgspec.structs.replace(service, **describe(msgspec.to_builtins(service), is_paused=is_paused))
+
+
+def _stop_first_versions(view: ServiceView) -> list[int]:
+    """Apply the controller's rules to each stored version, as if it had just been deployed again."""
+    service = view.service
+    instances = [RolloutInstance(each.job, each.version, each.ready, each.node) for each in view.instances]
+    number = max(version.number for version in service.versions) + 1
+    found = []
+    for version in service.versions:
+        versions = (*service.versions, msgspec.structs.replace(version, number=number))
+        planned = msgspec.structs.replace(service, version=number, versions=versions)
+        if stops_first(planned, instances) or conflicting_versions(planned, instances):
+            found.append(version.number)
+    return found
 
 
 def _monitoring(service: Service) -> str | msgspec.UnsetType:

@@ -88,7 +88,7 @@ class MemberEvents:
             return
         member = self._unconfirmed.pop(change.name)
         if node := failover_node(change.value):
-            self._emit_event(member, NoticeKind.NODE_LOST, f"still failed: {node} has taken over its jobs")
+            self._emit_event(member, NoticeKind.NODE_LOST, f"still failed: {node} manages the records of its jobs")
         else:
             self._mark_back(member)
 

@@ -40,8 +40,9 @@ def test_overcommit_waits_and_unused_requests(shell: Shell) -> None:
     assert {"physical": 2000, "requested": 3000, "permitted": 6000, "ratio": 1.5}.items() <= first["cpu"].items()
     assert everything["cpu"]["ratio"] == figures["total"]["cpu"]["ratio"] == 1.0
     assert (first["gpus"]["used"], first["gpus"]["ratio"]) == (None, None)
-    held = {"reason": "hold", "jobs": 1, "tasks": 5, "unschedulable": 0}
-    assert figures["waiting"] == [held, {"reason": "resources", "jobs": 1, "tasks": 1, "unschedulable": 1}]
+    held = {"reason": "hold", "lacks": "", "jobs": 1, "tasks": 5, "unschedulable": 0}
+    oversized = {"reason": "resources", "lacks": "cpu", "jobs": 1, "tasks": 1, "unschedulable": 1}
+    assert figures["waiting"] == [held, oversized]
     assert [(user["name"], user["cpu"]["requested"]) for user in figures["underusing"]] == [
         ("ana", 2000),
         ("large", 10),
@@ -112,3 +113,40 @@ def test_usage_graphs_survive_a_restart(shell: Shell) -> None:
     assert steps(finished) == before[0]
     assert steps(running)[0] == before[1][0]
     assert before[1][-1]["end_unix_s"] < steps(running)[-1]["end_unix_s"] < before[1][-1]["end_unix_s"] + 120
+
+
+@with_shell
+def test_waits_are_grouped_by_what_the_nodes_lack(shell: Shell) -> None:
+    shell.start_cluster([HostSpec(cpus=2)] * 4)
+    shell.ok("node", "cordon", "n3")
+    for node, options in {"n1": "--cpu 2", "n2": "--cpu 10m --memory 6G", "n4": "--cpu 2 --memory 6G"}.items():
+        shell.wait_for_task(submit(shell, f"{options} --constraint node={node}"), "running")
+    waiting = {
+        "cpu": "--cpu 1 --constraint node=n1",
+        "memory": "--cpu 1 --memory 6G --constraint node=n2",
+        "cpu and memory": "--cpu 2 --memory 6G --constraint node=n4",
+        "gpu": "--cpu 2 --gpus 1",  # More CPU would not help.
+        "available nodes": "--cpu 10m --constraint node=n3",
+    }
+    jobs = {lacks: submit(shell.at("n2"), options) for lacks, options in waiting.items()}
+    shell.advance(10)
+    assert {row["lacks"]: row["jobs"] for row in capacity(shell)["waiting"]} == dict.fromkeys(waiting, 1)
+    for lacks, job in jobs.items():
+        assert [row["id"] for row in shell.api().search_jobs(lacks=lacks).json()["jobs"]] == [job]
+    shell.ok("node", "uncordon", "n3")
+    job = submit(shell, "--constraint rack=none")
+    shell.advance(10)
+    assert [row["id"] for row in shell.api().search_jobs(lacks="matching nodes").json()["jobs"]] == [job]
+
+
+@with_shell
+def test_overview_counts_parts_of_gpus(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    start(shell, "--gpu-memory 35G")
+    start(shell, "--gpus 1")
+    submit(shell, "--cpu 10m --gpu-memory 14G --array 0-2")
+    shell.advance(30)
+    overview = shell.api().get_overview().json()
+    (partition,), (user,) = overview["partitions"], overview["users"]
+    assert (partition["free"]["gpus"], partition["free"]["gpu_parts_milli"]) == (0, pytest.approx(450, abs=5))
+    assert (user["jobs"]["gpus"], user["jobs"]["gpu_parts_milli"]) == (1, pytest.approx(550, abs=5))

@@ -1,6 +1,10 @@
 """The API decides the words for the states of nodes and services, and the commands print them."""
 
+import re
+import time
 from typing import Any
+
+import pytest
 
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
@@ -174,3 +178,62 @@ def test_lists_name_the_silent_hosts_of_their_instances_and_tasks(shell: Shell) 
         )
         assert listed["readiness"] == shown["readiness"] == "2 of 2 instances ready, 1 unconfirmed on n2"
         assert sorted(job["silent_nodes"] for job in found["jobs"]) == [[], ["n2"], ["n2"]]
+
+
+@with_shell
+def test_service_with_a_silent_instance_is_not_healthy(shell: Shell) -> None:
+    start_with_dead_agent(shell)
+    for node in ("n1", "n3"):
+        shown = service(shell.at(node))
+        assert (shown["status"], "running agent" in shown["reason"]) == ("unconfirmed", True)
+        assert " unconfirmed " in shell.at(node).ok("service", "ls").out
+    shell.start_hosts("n2")
+    eventually("it is healthy again", lambda: service(shell)["status"] == "healthy")
+
+
+@with_shell
+def test_drains_and_releases_are_listed_with_the_operations(shell: Shell) -> None:
+    def deadline_in_s() -> float | None:
+        shell.advance(5)
+        deadline = shell.nodes()["n2"]["drain_deadline_unix_s"]
+        return deadline and deadline - time.time()
+
+    shell.start_cluster([HOST] * 2)
+    shell.ok("service", "deploy", "web", *SMALL, "--constraint", "node=n1", "--", "serve")
+    shell.wait_for_task(shell.submit("--constraint", "node=n2", "--", "sleep", 10_000), "running")
+    assert "IN PROGRESS" not in shell.ok("operation", "ls").out
+    shell.ok("service", "deploy", "web", "--detach", *NEVER_READY)
+    shell.ok("node", "drain", "n2")
+    assert deadline_in_s() is None
+    listed = shell.ok("operation", "ls").out
+    assert re.search(r"(?m)^drain of n2 +draining +1 task left, no deadline$", listed), listed
+    assert re.search(r"(?m)^release 2 of \S+/web +updating +1 of 1 instances ready, 0 updated", listed), listed
+    assert shell.ok("operation", "ls", "--json").json == []
+    assert "/web" not in shell.ok("operation", "ls", "--owner", "eve").out
+
+    shell.ok("node", "drain", "n2", "--deadline", "1h")
+    assert deadline_in_s() == pytest.approx(3595, abs=3)
+    shell.cluster.hosts["n2"].crash()
+    shell.start_hosts("n2")
+    assert deadline_in_s() == pytest.approx(3580, abs=20)
+    assert "deadline in 59m" in shell.ok("node", "ls").out
+    assert "1 task left, deadline in 59m" in shell.ok("operation", "ls").out
+    shell.ok("node", "uncordon", "n2")
+    assert deadline_in_s() is None
+
+
+@with_shell
+def test_service_predicts_whether_a_restart_or_rollback_stops_it_first(shell: Shell) -> None:
+    shell.start_cluster([HOST])
+    shell.ok("volume", "create", "data")
+    shell.ok("service", "deploy", "web", *SMALL, "--", "serve")
+    assert service(shell)["stop_first_versions"] == []
+    for number, options in enumerate((("--volume", "data:/data"), ("--env", "V=3")), start=2):
+        shell.advance(40)
+        shell.ok("service", "deploy", "web", *options)
+        assert service(shell)["stop_first_versions"] == list(range(2, number + 1))
+    restart = shell.ok("service", "restart", "web")
+    assert "first, because old and new instances would write" in restart.out + restart.err
+    shell.ok("service", "deploy", "worker", *SMALL, "--global", "--stop-first", "--", "serve")
+    worker = service(shell, "worker")
+    assert (worker["stop_first_versions"], worker["definition"]["deploy"]["is_global"]) == ([1], True)

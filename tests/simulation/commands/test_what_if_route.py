@@ -146,3 +146,13 @@ def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell,
     shell.cluster.hosts["n2"].crash()
     assumption = "the tasks on n2, which did not respond, stop running and count as waiting (1 in all)"
     assert assumption in post(shell).json()["assumed"]
+
+
+@with_shell
+def test_forecast_reports_the_effect_on_each_start(shell: Shell, child: Child) -> None:
+    start_with_backlog(shell)
+    assert [job["effect"] for job in post(shell).json()["jobs"]] == ["none"] * 4
+    added = [job["effect"] for job in post(shell, add={"n1": 1}).json()["jobs"]]
+    assert (added[0], added[-1]) == ("about 1h earlier", "none"), added
+    assert post(shell, remove=["n2"]).json()["jobs"][0]["effect"].endswith(" later")
+    assert {job["effect"] for job in post(shell, remove=["n1", "n2"]).json()["jobs"]} == {"no longer starts"}

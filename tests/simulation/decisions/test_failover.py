@@ -43,8 +43,8 @@ def test_removal_of_a_lost_host_hands_over_its_jobs_history_and_usage(shell: She
     shell.ok("wait", done)
     shell.advance(1)  # A result is visible before it is committed.
     shell.cluster.hosts["n3"].destroy()
-    eventually("another node takes over", lambda: "has taken over its jobs" in shell.ok("nodes").out)
-    assert re.search(r"(?m)^n3 +failed .* n[12] has taken over its jobs$", shell.ok("nodes").out)
+    eventually("another node takes over", lambda: "manages the records of its jobs" in shell.ok("nodes").out)
+    assert re.search(r"(?m)^n3 +failed .* n[12] manages the records of its jobs$", shell.ok("nodes").out)
     shell.ok("wait", shell.output(f"fofoca rerun {done}"))
     assert "A failover node manages its remaining jobs" in shell.ok("node", "rm", "n3").out
     assert (node()["state"], shell.ok("cluster", "--json").json["away"]) == ("left", [])

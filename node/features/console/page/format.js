@@ -53,10 +53,8 @@ export const WAIT_LABELS = {
   throttle: 'the array throttle', turn: 'earlier tasks',
 };
 
-const NOTABLE_AGE_S = 300;
-
-/** Return "calculated 12m ago" for an old forecast of start times, and "" for a recent one. */
-export const forecastAge = (ageS) => (ageS >= NOTABLE_AGE_S ? `calculated ${duration(Math.round(ageS / 60) * 60)} ago` : '');
+/** Return the label for a job's `waits_for` and `lacks`. */
+export const waitLabel = (reason, lacks) => lacks?.replace(/\b[cg]pu\b/g, (name) => name.toUpperCase()) || (WAIT_LABELS[reason] ?? (reason || 'startup'));
 
 export const counted = (value) => Math.round(value).toLocaleString('en');
 

@@ -30,7 +30,9 @@ export const cordon = (context, node) => perform(context, {
 });
 
 export const uncordon = (context, node) => perform(context, {
-  question: `Uncordon ${node.name}?`, detail: `The node will accept tasks again.${whenBack(node)}${node.condition === 'draining' ? ' Its drain is cancelled.' : ''}`,
+  question: `Uncordon ${node.name}?`,
+  detail: `The node will accept tasks again${node.condition === 'unhealthy' ? ' when its fault has cleared' : ''}.`
+    + `${whenBack(node)}${node.condition === 'draining' ? ' Its drain is cancelled.' : ''}`,
   yes: 'Uncordon', path: pathOf(node, 'uncordon'),
 });
 

@@ -2,7 +2,7 @@
 
 import { bar } from './components.js';
 import { h } from './dom.js';
-import { bytes, cores, decimal, percent } from './format.js';
+import { bytes, cores, decimal, duration, percent } from './format.js';
 
 export const CONDITIONS = { lost: 'stopped or unreachable', unfit: 'unhealthy', asleep: 'asleep', cordoned: 'cordoned', full: 'full', well: 'healthy' };
 export const MARKS = { lost: '✕', unfit: '!', asleep: '☾', cordoned: '⊘' };
@@ -15,6 +15,13 @@ const BUILT_IN_LABELS = [
 ];
 
 export const isBuiltInLabel = (name) => BUILT_IN_LABELS.includes(name) || name.startsWith('max.');
+
+/** Return the words for the deadline of a node's drain. */
+export const drainDeadline = ({ drain_deadline_unix_s: unixS }) => {
+  if (typeof unixS !== 'number') return 'no deadline';
+  const remainingS = unixS - Date.now() / 1000;
+  return remainingS > 0 ? `deadline in ${duration(Math.round(remainingS))}` : 'deadline passed';
+};
 
 /** Return whether the node's figures come from its last report before it became unreachable. */
 export const isStale = (node) => node.state !== 'alive';

@@ -2,10 +2,12 @@
 
 import { link } from './url.js';
 import { h } from './dom.js';
-import { cores, counted, plural } from './format.js';
+import { cores, counted, decimal, plural } from './format.js';
 import { badge, table } from './components.js';
 
 const USERS_SHOWN = 8;
+
+const gpusOf = ({ gpus, gpu_parts_milli: partsMilli }) => (partsMilli ? decimal(gpus + partsMilli / 1000) : counted(gpus));
 
 /** Return the cells for the numbers of running and waiting jobs. Each links to those jobs. */
 function jobCells(counts, filter) {
@@ -22,7 +24,7 @@ function partitionTable(partitions, hasGpus, caption) {
       ...jobCells(partition.jobs, { partition: name }),
       `${cores(free.cpu_milli)} of ${cores(capacity.cpu_milli)}`,
     ];
-    if (hasGpus) cells.push(capacity.gpus > 0 && `${counted(free.gpus)} of ${counted(capacity.gpus)}`);
+    if (hasGpus) cells.push(capacity.gpus > 0 && `${gpusOf(free)} of ${counted(capacity.gpus)}`);
     return { key: name, cells };
   }));
 }
@@ -34,7 +36,7 @@ function userTable(users, hasGpus, caption) {
     const factorText = ({ factor, account }) => factor.toFixed(2) + (factors.length > 1 && account ? ` in ${account}` : '');
     return { key: name, cells: [
       h('a', { href: link('queue/all', { owner: name }) }, name), ...jobCells(jobs, { owner: name }),
-      cores(jobs.cpu_milli), ...(hasGpus ? [counted(jobs.gpus)] : []), factors.map(factorText).join(', '),
+      cores(jobs.cpu_milli), ...(hasGpus ? [gpusOf(jobs)] : []), factors.map(factorText).join(', '),
     ] };
   }));
 }

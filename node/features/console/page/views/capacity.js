@@ -2,7 +2,7 @@
 
 import { link, param } from '../url.js';
 import { h } from '../dom.js';
-import { WAIT_LABELS, bytes, cores, counted, decimal, percent, plural } from '../format.js';
+import { bytes, cores, counted, decimal, percent, plural, waitLabel } from '../format.js';
 import { legendEntry } from '../chart.js';
 import { badge, bar, table, toNode } from '../components.js';
 import { Filters, firstRow, pager, textFilter } from '../filters.js';
@@ -46,8 +46,8 @@ function partitions({ total, partitions: all }) {
 }
 
 function waitingJobs(reasons, operator) {
-  const row = ({ reason, jobs, tasks, unschedulable }) => ({ key: `for ${reason}`, cells: [
-    WAIT_LABELS[reason] ?? (reason || 'startup'), toWaiting(jobs, { why: reason }), counted(tasks), toWaiting(unschedulable, { why: reason, group: 'unschedulable' }),
+  const row = ({ reason, lacks, jobs, tasks, unschedulable }) => ({ key: `for ${lacks || reason}`, cells: [
+    waitLabel(reason, lacks), toWaiting(jobs, { why: reason, lacks }), counted(tasks), toWaiting(unschedulable, { why: reason, lacks, group: 'unschedulable' }),
   ] });
   return section('Waiting jobs', reasons.length
     ? table(`${operator ? 'Jobs' : 'Your jobs'} by reason. An unschedulable job could not start even on idle nodes.`,
@@ -85,7 +85,7 @@ export function capacity(context) {
     title: 'Capacity',
     everyMs: 10_000,
     async load(signal) {
-      [{ data: figures }, nodes] = await Promise.all([context.api.list('/v1/capacity', { signal }), context.nodes(signal)]);
+      [{ data: figures }, nodes] = await Promise.all([context.api.list('/v1/capacity', { signal }), context.nodes(signal), forecast.load(signal)]);
       const load = (node) => (node.state === 'alive' ? utilization(node, 'load') : -1);
       const found = nodes.filter((node) => node.name.toLowerCase().includes(param('filter').toLowerCase()))
         .sort((a, b) => load(b) - load(a) || a.name.localeCompare(b.name, 'en', { numeric: true }));

@@ -2,6 +2,7 @@
 
 import { ownedPath, perform, rerun, saveFile } from '../actions.js';
 import { param, change, link } from '../url.js';
+import { loadForecast } from '../expected_start.js';
 import { h } from '../dom.js';
 import { plural } from '../format.js';
 import { badge, button, choice, failureCard, isFinal, table, taskCounts, time } from '../components.js';
@@ -186,7 +187,7 @@ export function job(context, id) {
     context.redraw();
     if (revealsOutput) document.getElementById('task-output').scrollIntoView();
     revealsOutput = false;
-    forecast = data.counts.pending > 0 ? await optional(`/v1/queue/starts?ids=${waiting.id}`, signal) : null;
+    forecast = data.counts.pending > 0 ? { jobs: [], ...await loadForecast(context.api, [waiting.id], signal), id: waiting.id } : null;
     usage = await loadUsage(context.api, { ...data, id: run }, read, signal);
     if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
       if (data.asked.array && count(FAILED_STATES) !== (failures?.count ?? 0)) failures = await optional(`${path}/failures?${reruns()}`, signal);

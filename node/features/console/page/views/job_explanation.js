@@ -2,7 +2,7 @@
 
 import { param } from '../url.js';
 import { h } from '../dom.js';
-import { duration, forecastAge } from '../format.js';
+import { expectedStart } from '../expected_start.js';
 import { isFinal } from '../components.js';
 import { taskLabel } from '../ranks.js';
 
@@ -12,12 +12,13 @@ const POSITION = /; position \d+ of \d+ in the queue of leader [^;]*/;
 export function explanationCard(job, why, forecast) {
   if (!why || (isFinal(job.state) && job.last_failure)) return null;
   const summary = why.place ? why.summary.replace(POSITION, '') : why.summary;
+  const start = expectedStart(forecast, forecast?.id, why.start_in_s);
   const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
   return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
     why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
     why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
     placeText(why) && h('p', {}, h('b', {}, placeText(why))),
-    why.pending_tasks > 0 && expectedStart(why, forecast),
+    why.pending_tasks > 0 && start && h('p', {}, h('b', {}, 'Expected start: '), `${start.text}${start.details && ` (${start.details})`}${start.note ? `, ${start.note}` : ''}.`),
     h('p', {}, summary.replace(/^./, (first) => first.toUpperCase()) + (summary.endsWith('.') ? '' : '.')),
     why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
     why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
@@ -30,14 +31,4 @@ function placeText(why) {
   if (!why.place) return why.position && !why.summary.includes('in the queue') ? `Position ${why.position} of ${why.waiting} in the queue (leader: ${why.leader}).` : '';
   const nodes = why.partition ? `its nodes in partition ${why.partition}` : 'its nodes';
   return `Number ${why.place.toLocaleString('en')} of ${why.competing.toLocaleString('en')} in line for ${nodes}.`;
-}
-
-function expectedStart(why, forecast) {
-  const line = (text) => h('p', {}, h('b', {}, 'Expected start: '), `${text}.`);
-  const [start] = forecast?.jobs ?? [];
-  if (typeof start?.start_in_s !== 'number' && typeof why.start_in_s === 'number') return line(`in about ${duration(why.start_in_s)}, by the time limits of other jobs`);
-  if (!start) return forecast?.status === 'computing' && line('being calculated');
-  if (start.start_in_s === null) return line(`unknown (${start.note})`);
-  const end = start.latest_in_s === null ? 'or later' : `to ${duration(start.latest_in_s)}`;
-  return line([`in about ${duration(start.start_in_s)} (${duration(start.earliest_in_s)} ${end})`, start.note, forecastAge(forecast.age_s)].filter(Boolean).join(', '));
 }

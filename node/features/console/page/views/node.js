@@ -3,7 +3,7 @@
 import { change, link } from '../url.js';
 import { h } from '../dom.js';
 import { bytes, cores, plural } from '../format.js';
-import { condition, isAsleep, isBuiltInLabel, isStale, statusText } from '../nodes.js';
+import { condition, drainDeadline, isAsleep, isBuiltInLabel, isStale, statusText } from '../nodes.js';
 import { gpuTable, gpuUsageText, hasGpus, loadGpus } from '../gpus.js';
 import { cordon, drain, nodeButtons, uncordon } from '../node_actions.js';
 import { loadTasks, packing, packingLegend } from '../packing.js';
@@ -105,6 +105,7 @@ export function node(context, name) {
       h('p', { class: 'note' }, `Node number ${found.number ?? '?'} at ${found.address || 'an unknown address'};`
         + (found.stand_in ? '' : ` ${plural(found.containers, 'container')}${isStale(found) ? ' at its last report' : ''};`)
         + ` ${found.accepting && found.state === 'alive' ? 'accepting tasks' : 'not accepting tasks'}${found.leader ? '; queue leader' : ''}`),
+      found.condition === 'draining' && h('p', { class: 'card' }, `This node is draining: ${plural(found.containers, 'task')} left, ${drainDeadline(found)}.`),
       found.trouble && h('p', { class: 'bad' }, found.trouble),
       found.suspect && h('p', { class: 'bad' }, found.suspect),
       found.power?.error && h('p', { class: 'bad' }, found.power.error),

@@ -5,6 +5,7 @@ import { h } from '../dom.js';
 import { badge, reason, table, time, toNode } from '../components.js';
 import { listView, ownedKey } from '../list_view.js';
 import { isUnhealthy, serviceBadge, serviceLink } from '../service_actions.js';
+import { drainDeadline } from '../nodes.js';
 import { plural } from '../format.js';
 
 const CHANGE_EVENTS = '/v1/events?kind=node.draining,node.drained,node.uncordoned,service.changed,service.healthy,service.failed&limit=50';
@@ -31,7 +32,8 @@ export function projects(context) {
       start: { label: 'Start', when: (each) => each.services.some((one) => !one.replicas), run: (each) => send(each, 'start', 'Start', 'Stopped services start after their dependencies.') },
       rollback: {
         label: 'Roll back', when: (each) => each.versions.some(({ number }) => number !== each.version),
-        run: (each) => send(each, 'rollback', 'Roll back', 'All services return to the previous deployment. The data in volumes does not.'),
+        run: (each) => send(each, 'rollback', 'Roll back',
+          'The services return to the previous successful deployment, and those that were added since are removed. The data in volumes stays as it is.'),
       },
       stop: { label: 'Stop', critical: true, when: (each) => total(each, 'replicas') > 0, run: (each) => send(each, 'stop', 'Stop', 'All services stop. Their volumes remain.', { name: each.name }) },
       remove: { label: 'Remove', critical: true, run: (each) => send(each, 'remove', 'Remove', 'All services are removed. Their volumes remain.', { name: each.name }) },
@@ -44,7 +46,7 @@ function drainsAndReleases({ nodes, services, events }) {
   const toService = (owner, name) => h('a', { href: serviceLink({ owner, name }) }, `${owner}/${name}`);
   const unfinished = [
     ...nodes.filter((node) => node.condition === 'draining').map((node) => ({ key: node.name, cells: [
-      ['drain of ', toNode(node.name)], badge(node.condition, 'cordoned'), reason(node.trouble || `${plural(node.containers, 'task')} left`),
+      ['drain of ', toNode(node.name)], badge(node.condition, 'cordoned'), reason(`${node.trouble || `${plural(node.containers, 'task')} left`}, ${drainDeadline(node)}`),
     ] })),
     ...services.filter((service) => service.state === 'updating' && service.replicas).map((service) => ({ key: ownedKey(service), cells: [
       [`release ${service.version} of `, toService(service.owner, service.name)], serviceBadge(service), reason(`${service.readiness}. ${service.reason}`),
@@ -80,7 +82,7 @@ export function operations(context) {
         label: 'Cancel', when: (each) => each.finished_unix_s === null,
         run: (each) => perform(context, {
           method: 'DELETE', path: `/v1/operations/${each.id}`, question: `Cancel the ${each.kind} of ${each.subject}?`, yes: 'Cancel it',
-          detail: 'Workloads that it has stopped are started again.',
+          detail: 'Its remaining steps are skipped, except those that undo it or start a workload that it has stopped for its duration.',
         }),
       },
     },

@@ -2,7 +2,8 @@
 
 import { param, currentLink, link } from '../url.js';
 import { h } from '../dom.js';
-import { counted, duration, forecastAge, plural, WAIT_LABELS } from '../format.js';
+import { counted, duration, plural, waitLabel, WAIT_LABELS } from '../format.js';
+import { expectedStart, loadForecast, startCell } from '../expected_start.js';
 import { requested, badge, gaps, oneLine, table, taskCounts, time, toJob, imageAndCommand } from '../components.js';
 import { Filters, firstRow, loadPartitionNames, menuFilter, minuteBefore, pager, partitionFilter, queryOf, search, textFilter } from '../filters.js';
 
@@ -19,7 +20,7 @@ const PERIODS = [
   ['', 'at any time'], ['3600', 'in the last hour'], ['86400', 'in the last day'], ['604800', 'in the last week'], ['2592000', 'in the last 30 days'], ['range', 'between two times'],
 ];
 const SHARED_FILTERS = ['filter', 'owner', 'whose', 'account', 'partition', 'node', 'workflow', 'within', 'from', 'to', 'ids'];
-const TAB_FILTERS = ['state', 'why', 'group'];
+const TAB_FILTERS = ['state', 'why', 'lacks', 'group'];
 const SORTS = { place: 'queue', job: 'id', name: 'name', owner: 'owner', partition: 'partition', state: 'state', submitted: 'submitted', waits: 'submitted', started: 'started', ended: 'ended' };
 const WAITING_COLUMNS = ['place', '#job', 'name', 'owner', 'partition', 'requests', '#waits|waited', 'waiting for', 'expected start'];
 const OTHER_COLUMNS = ['#job', 'name', 'owner', 'partition', 'state', 'tasks', 'requests', 'nodes', 'submitted'];
@@ -31,7 +32,7 @@ function searchQuery(tab, user) {
   const isReversed = sort.startsWith('-') !== (column === 'waits'); // the longest wait is the earliest submission
   const withinS = Number(param('within'));
   return queryOf({
-    ...Object.fromEntries(['account', 'partition', 'node', 'workflow', 'ids'].map((name) => [name, param(name)])),
+    ...Object.fromEntries(['account', 'partition', 'node', 'workflow', 'ids', 'lacks'].map((name) => [name, param(name)])),
     text: param('filter'),
     owner: param('owner', param('whose') === 'mine' ? user : ''),
     state: param('state') || TABS[tab].states,
@@ -49,8 +50,7 @@ function searchQuery(tab, user) {
 const identity = (job) => [toJob(job.id), oneLine(job.name, `${job.name}\n${imageAndCommand(job)}`), oneLine(job.owner), oneLine(job.partition)];
 
 function waitingRow(job, forecast) {
-  const label = WAIT_LABELS[job.waits_for] ?? job.waits_for;
-  const reason = job.unschedulable || job.why || label || 'startup';
+  const reason = job.unschedulable || job.why || waitLabel(job.waits_for);
   const count = job.tasks.pending > 1 ? `${counted(job.tasks.pending)} × ` : '';
   return { key: String(job.id), cells: [
     job.place && `${counted(job.place)} of ${counted(job.competing)}`,
@@ -58,19 +58,8 @@ function waitingRow(job, forecast) {
     oneLine(count + requested(job)),
     duration(Math.round(Date.now() / 1000 - job.submitted_unix_s)),
     h('a', { class: 'why-link one-line', href: link(`jobs/${job.id}`, { why: 1 }), title: reason }, reason),
-    job.unschedulable ? badge('unschedulable', 'pending') : expectedStart(job, forecast),
+    job.unschedulable ? badge('unschedulable', 'pending') : startCell(expectedStart(forecast, job.id, job.start_in_s)),
   ] };
-}
-
-function expectedStart(job, forecast) {
-  const rounded = (seconds) => duration(seconds < 60 ? Math.ceil(seconds) : Math.round(seconds / 60) * 60);
-  if (typeof forecast?.start_in_s === 'number') {
-    const latest = forecast.latest_in_s === null ? 'or later' : `to ${rounded(forecast.latest_in_s)}`;
-    const range = [`${rounded(forecast.earliest_in_s)} ${latest}`, forecastAge(forecast.age_s)].filter(Boolean).join(', ');
-    return h('span', { title: forecast.note }, `in ${rounded(forecast.start_in_s)} `, h('small', { class: 'note' }, `(${range})`));
-  }
-  if (typeof job.start_in_s === 'number') return [`in ${rounded(job.start_in_s)} `, h('small', { class: 'note' }, '(by time limits)')];
-  return oneLine(forecast?.note);
 }
 
 function otherRow(job, tab) {
@@ -83,7 +72,7 @@ function otherRow(job, tab) {
   ] };
 }
 
-function jobTable(tab, { jobs, total, leader }, forecasts) {
+function jobTable(tab, { jobs, total, leader }, forecast) {
   const order = { by: SORTS, sort: param('sort'), currentLink: (changes) => currentLink({ ...changes, first: '' }) };
   if (tab !== 'waiting') {
     const columns = [...OTHER_COLUMNS, tab === 'running' ? 'started' : 'ended|finished'];
@@ -91,7 +80,7 @@ function jobTable(tab, { jobs, total, leader }, forecasts) {
   }
   let caption = `${plural(total.jobs, 'job')} waiting`;
   if (['', 'place'].includes(param('sort'))) caption += leader ? ', in scheduling order' : '. Their order is unknown, because the queue leader did not respond.';
-  return table(caption, WAITING_COLUMNS, jobs.map((job) => waitingRow(job, forecasts.get(job.id))), order);
+  return table(caption, WAITING_COLUMNS, jobs.map((job) => waitingRow(job, forecast)), order);
 }
 
 function controls(tab, partitions, operator) {
@@ -105,6 +94,7 @@ function controls(tab, partitions, operator) {
     (tab !== 'waiting' || param('node')) && textFilter('Node', 'node'),
     param('workflow') && textFilter('Workflow', 'workflow'),
     tab === 'waiting' && menuFilter('Waiting for', 'why', Object.entries({ '': 'anything', ...WAIT_LABELS })),
+    param('lacks') && textFilter('Nodes lack', 'lacks'),
     tab === 'waiting' && menuFilter('Schedulable', 'group', [['', 'either'], ['queued', 'yes'], ['unschedulable', 'no']]),
     hasFinished && menuFilter('Result', 'state', Object.entries(RESULTS)),
     (hasFinished || hasRange || param('within')) && menuFilter('Active', 'within', PERIODS, hasRange ? 'range' : ''),
@@ -119,14 +109,12 @@ export function queue(context, requestedTab) {
   const filters = new Filters(context);
   let response = null;
   let partitions = null;
-  let forecasts = new Map();
+  let forecast = null;
 
-  /** Fetch the expected starts. If that fails, the rows show the starts that follow from the time limits. */
-  async function loadForecasts(jobs, signal) {
-    const path = `/v1/queue/starts?ids=${jobs.map((job) => job.id)}`;
-    const { data } = await context.api.get(path, { signal }).catch(() => ({ data: { jobs: [] } }));
+  async function loadStarts(jobs, signal) {
+    const loaded = await loadForecast(context.api, jobs.map((job) => job.id), signal);
     if (signal.aborted) return;
-    forecasts = new Map(data.jobs.map((forecast) => [forecast.job, { ...forecast, age_s: data.age_s }]));
+    forecast = loaded;
     context.redraw();
   }
 
@@ -143,7 +131,7 @@ export function queue(context, requestedTab) {
         h('a', { href: currentLink({ group: 'unschedulable', first: '' }) }, plural(total.unschedulable, 'unschedulable job')), ' could not start even on idle nodes.'),
       total.jobs === 0 && h('p', { class: 'note' }, 'No matching jobs. ',
         tab !== 'all' && param('filter') && h('a', { href: link('queue/all', sharedFilters()) }, 'Search all jobs')),
-      jobs.length > 0 && h('div', { class: 'job-list', 'data-key': 'jobs' }, jobTable(tab, response.data, forecasts)),
+      jobs.length > 0 && h('div', { class: 'job-list', 'data-key': 'jobs' }, jobTable(tab, response.data, forecast)),
       pager(total.jobs, PAGE),
     ];
   }
@@ -172,7 +160,7 @@ export function queue(context, requestedTab) {
         partitions ?? loadPartitionNames(context.api, signal),
       ]);
       tab = chosen;
-      if (tab === 'waiting' && response.data?.jobs.length) loadForecasts(response.data.jobs, signal);
+      if (tab === 'waiting' && response.data?.jobs.length) loadStarts(response.data.jobs, signal);
     },
     draw,
     acts: filters.acts,
