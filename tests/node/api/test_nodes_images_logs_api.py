@@ -48,6 +48,7 @@ async def test_node_list_has_all_fields(cluster):
         "closed_for": "",
         "closed_by": "",
         "closed_unix_s": 0,
+        "drain_deadline_unix_s": None,
         "trouble": "",
         "withdrawn": {},
         "withdrawals": [],
