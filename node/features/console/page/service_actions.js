@@ -55,7 +55,8 @@ export function serviceActions(context) {
     },
     restart: {
       label: 'Restart', when: (service) => service.replicas > 0,
-      run: withCurrent((service) => send(service, 'restart', { question: `Restart ${service.name}?`, detail: `All instances will be replaced. ${replacement(service, service.version)}`, yes: 'Restart' })),
+      run: withCurrent((service) => send(service, 'restart', { question: `Restart ${service.name}?`,
+        detail: `All instances will be replaced. ${replacement(service, service.version)}`, yes: 'Restart' })),
     },
     rollback: {
       label: 'Roll back', when: (service) => !isContainer(service) && service.previous_version > 0,
