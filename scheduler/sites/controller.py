@@ -493,7 +493,8 @@ class SiteController(Component):
     def on_write_timer(self, fx: Effects, key: str) -> None:
         """Perform a deferred write of a site's row."""
         state = self._sites.get(key)
-        if state is not None:
+        # The receiver of an offer may have taken the row. If the offer fails, the site is stored anyway.
+        if state is not None and not state.offered_to:
             self._steps.write(fx, state)
 
     def on_retire_timer(self, fx: Effects, key_and_job: tuple[str, int]) -> None:

@@ -89,8 +89,6 @@ class SiteHandover(Component):
             return
         state.offered_to = controller
         offered_row = self._steps.write(fx, state)
-        # A pending write would store the site again after the receiver has taken it.
-        self._timers.cancel(("site_write", state.site.key))
         plain_row = fx.row(replace(state.record(), offered_to=""))
         fx.act(MoveSite(state.site.key, controller, offered_row, plain_row))
 

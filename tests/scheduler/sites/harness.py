@@ -11,11 +11,13 @@ from scheduler.home.explain import Explanation
 from scheduler.home.jobs import Job
 from scheduler.model.actions import Action, ProbeSite
 from scheduler.model.config import SchedulerConfig
+from scheduler.model.errors import OperationNotAllowed
 from scheduler.model.events import (
     CancelJob,
     EnsureSite,
     SiteReady,
     SubmitJob,
+    UpdateJob,
 )
 from scheduler.model.job import JobKind, JobRecord, JobSpec, State
 from scheduler.model.resources import Resources
@@ -50,6 +52,9 @@ class SiteHarness:
     now: float = 100.0
     none_runs: bool = False
     """Whether a cancelled job finishes immediately, as it does when no container is running."""
+    is_over_quota: bool = False
+    """Whether the home refuses all submissions and updates."""
+    updates: list[JobSpec] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         self.timers = Timers()
@@ -59,7 +64,7 @@ class SiteHarness:
         self.controller = self.make()
 
     def make(self) -> SiteController:
-        jobs = HomeJobs(self._submit, self._cancel, self.jobs.get, self._explain, lambda *_: "", lambda *_: 0)
+        jobs = HomeJobs(self._submit, self._cancel, self.jobs.get, self._explain, lambda *_: "", self._update)
         shared = make_shared(self.config, self.timers)
         self.policy = shared.job_policy
         shared.view.alive_nodes = lambda: self.members
@@ -67,9 +72,17 @@ class SiteHarness:
         return SiteController(shared, jobs, lambda job: self.policy.apply(job.owner, job.spec, job.unix_s))
 
     def _submit(self, fx: Effects, event: SubmitJob) -> int:
+        if self.is_over_quota:
+            raise OperationNotAllowed("The request exceeds a quota.")
         job = 1001 + 1000 * len(self.jobs)
         self.jobs[job] = Job(JobRecord(job, event.owner, event.spec, event.unix_s), fx.now)
         return job
+
+    def _update(self, fx: Effects, event: UpdateJob) -> int:
+        self.updates.append(event.spec)
+        if self.is_over_quota:
+            raise OperationNotAllowed("The request exceeds a quota.")
+        return 0
 
     def _explain(self, job: int) -> Explanation:
         never = 3 if self.jobs[job].spec.request.memory_bytes > 1 << 30 else 0

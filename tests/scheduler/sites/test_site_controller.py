@@ -45,6 +45,7 @@ from scheduler.model.task import AllocationId, Endpoint, TaskRecord
 from scheduler.sites.claims import SiteClaim, SiteClaims, loses_to
 from scheduler.sites.rendezvous import controller_of
 from scheduler.sites.site_state import address_of
+from scheduler.sites.steps import WRITE_DELAY_S
 from tests.scheduler.sites.harness import KEY, SPEC, SiteHarness, awake, site
 
 
@@ -641,6 +642,36 @@ def test_losing_copy_is_deleted_only_after_the_winner_has_merged_it() -> None:
     assert loser.jobs[old].record.cancelled
     view = winner.controller.view(KEY, winner.now)
     assert (view.job, view.weight, view.hosts) == (new, 7, ("shimoo.com.br", "new.br"))
+
+
+@pytest.mark.parametrize("is_thawed_first", [True, False])
+def test_deferred_write_does_not_store_a_site_that_the_receiver_has_taken(is_thawed_first: bool) -> None:
+    giver = SiteHarness()
+    job = awake(giver)
+    giver.advance(301)
+    giver.call("on_frozen", KEY, job, True)
+    giver.ensure()
+    receiver = SiteHarness(now=giver.now + 100)
+    awake(receiver)
+    if is_thawed_first:
+        giver.call("on_thawed", KEY, job)
+    compare(giver, "n9", receiver)
+    offer_of(giver)
+    del giver.rows["sites"][KEY]  # With HA, the receiver's transaction moves the row.
+    if not is_thawed_first:
+        giver.call("on_thawed", KEY, job)
+    giver.advance(WRITE_DELAY_S)
+    assert not giver.rows["sites"]
+
+
+def test_site_is_offered_only_once_at_a_time() -> None:
+    giver = SiteHarness()
+    later = SiteHarness(now=500.0)
+    awake(giver)
+    awake(later)
+    for node in ("n8", "n9"):
+        compare(giver, node, later)
+    assert offer_of(giver).offered_to == "n8"
 
 
 def test_node_refuses_a_copy_that_it_could_not_keep() -> None:
