@@ -92,7 +92,8 @@ def storing_large(items: Iterable[Any], references: pickling.References) -> Iter
     buffers: dict[int, object] = {}
 
     def measure(content: memoryview, is_put: bool) -> Blob:
-        buffers[id(content.obj)] = content.obj
+        owner = content.obj if type(content.obj) is bytes else object()  # The iterator may change any other buffer.
+        buffers[id(owner)] = owner
         return Blob("", len(content), is_put)
 
     check_at = 0
@@ -105,7 +106,7 @@ def storing_large(items: Iterable[Any], references: pickling.References) -> Iter
         buffers.clear()
         needs = dict[Future[Any], int]()
         pickling.dumps(item, needs, Future, pickling.References(measure))
-        # A buffer that the items share costs no further memory. The position of a future depends on its batch.
+        # Bytes that the items share cost no further memory. The position of a future depends on its batch.
         is_large = not needs and not buffers.keys() <= previous_buffers.keys()
         has_large_items |= is_large and position > 0
         check_at = 0 if has_large_items else position + min(position, SAMPLE_INTERVAL_MAX)

@@ -210,7 +210,7 @@ class _Pickler(cloudpickle.Pickler):  # type: ignore[misc]
                 kind = "read-only"
             else:
                 kind = _BUFFERS[type(value)]
-            name = references.add(pickle.PickleBuffer(view).raw())
+            name = references.add(pickle.PickleBuffer(value).raw())
             self._large[id(value)] = value, (kind, name, len(self._large))
         _, reference = self._large[id(value)]
         return reference
