@@ -25,7 +25,9 @@ ENTRIES_MAX = 20_000
 BYTES_MAX = 32 << 20
 """The limits on the directory entries and the source code of one package."""
 _INSTALLED = re.compile(r"[/\\](site-packages|dist-packages|\.fofoca/packages|\.fofoca/lib)[/\\]")
-_IMPORT = re.compile(rb"(?m)^[ \t]*(?:lazy[ \t]+)?(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))")
+_IMPORT = re.compile(
+    rb"(?m)(?:^|[:;])[ \t]*(?:lazy[ \t]+)?(?:from[ \t]+(\w+)[\w.]*[ \t]+import\b|import[ \t]+([\w., \t]+))"
+)
 
 
 @dataclass(eq=False)

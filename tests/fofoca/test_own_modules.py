@@ -1,13 +1,16 @@
 """A task runs the user's modules as the client has loaded them. The tests run the worker without a cluster."""
 
+import builtins
 import importlib
 import itertools
 import os
 import pickle
+import py_compile
 import random
 import subprocess
 import sys
 from pathlib import Path
+from types import ModuleType
 
 import pytest
 
@@ -25,6 +28,7 @@ class Project:
     def __init__(self, directory):
         self.root = directory / "src"
         self.modules = LocalModules()
+        self.modules._foreign |= {"cluster", "fofoca_cli", "node", "scheduler", "tests"}  # Reading them takes long.
         self.changes = ModuleChanges()
         self.environment = dict(os.environ)
         self._numbers = itertools.count(1)
@@ -435,3 +439,114 @@ def main():
     monkeypatch.setitem(sys.modules, "__main__", script := type(sys)("__main__"))
     exec(source, vars(script))
     assert project.run(script.main) == [False, True]
+
+
+def sent_text(project, name="own.py"):
+    return next(data for path, data in project.code().files.items() if path.endswith(f"/{name}")).decode()
+
+
+@pytest.mark.parametrize(
+    "source",
+    [
+        "ITEMS = []\nITEMS.append(1)",
+        "SIZE = int('1')",
+        "import dataclasses\n@dataclasses.dataclass\nclass Model:\n size: int",
+        "def join(path='.'): pass\nfrom os.path import join",
+        "class Proxy:\n __class__ = property(lambda self: 1 / 0)\nproxy = Proxy()",
+    ],
+    ids=["filled", "computed", "generated", "replaced", "proxy"],
+)
+def test_unedited_module_is_sent_as_its_text(project, source):
+    project.write("own.py", source)
+    importlib.import_module("own")
+    assert sent_text(project) == source
+
+
+def test_file_with_a_syntax_error_does_not_replace_the_loaded_module(project, monkeypatch):
+    monkeypatch.setattr(sys, "dont_write_bytecode", False)
+    project.write("own.py", "def value(): return 1")
+    importlib.import_module("own")
+    project.write("own.py", "def value(")
+    exec(sent_text(project), module := {})
+    assert module["value"]() == 1
+
+
+def test_outdated_bytecode_that_the_import_could_not_replace_is_not_sent(project, monkeypatch):
+    project.write("own.py", "SIZE = int('1')")
+    py_compile.compile(project.root / "own.py")
+    project.write("own.py", "SIZE = int('2')")
+    importlib.import_module("own")
+    assert sent_text(project) == "SIZE = int('2')"
+
+
+def test_all_edited_modules_are_sent_again(project):
+    for text in ("", "NEW = 1"):
+        for name in ("own/__init__.py", "own/part.py"):
+            project.write(name, text)
+        assert sent_text(project, "__init__.py") == sent_text(project, "part.py") == text
+
+
+def test_module_that_the_user_creates_after_the_first_call_is_sent(project):
+    project.write("own.py", "def value():\n import own_other")
+    project.code()
+    project.write("own_other.py", "NEW = 1")
+    importlib.import_module("own_other")
+    assert sent_text(project, "own_other.py") == "NEW = 1"
+
+
+@pytest.mark.parametrize("source", ["def value(): import own_other", "import os; from own_other import NEW"])
+def test_module_whose_import_does_not_begin_a_line_is_sent(project, source):
+    project.write("own.py", source)
+    project.write("own_other.py", "NEW = 1")
+    assert sent_text(project, "own_other.py") == "NEW = 1"
+
+
+def test_directory_with_the_name_of_an_optional_import_is_not_sent(project):
+    project.write("own.py", "def value():\n import own_other")
+    project.write("own_other/private.py", "")
+    assert not [path for path in project.code().files if "private" in path]
+
+
+def test_loaded_modules_without_a_file_or_a_spec_do_not_prevent_a_call(project, monkeypatch):
+    project.write("own.py", source := "def value():\n import own_without_spec")
+    project.write("own_other.py", "")
+    importlib.import_module("own_other")
+    (project.root / "own_other.py").unlink()
+    monkeypatch.setitem(sys.modules, "own_without_spec", ModuleType("own_without_spec"))
+    assert sent_text(project) == source
+
+
+def test_state_of_modules_is_sent_in_the_order_of_their_imports_once_these_have_finished(project, monkeypatch):
+    def modules_with_state():
+        return list(pickle.loads(project.code().files[layout.MODULE_STATE]))
+
+    monkeypatch.setattr(builtins, "modules_with_state", modules_with_state, raising=False)
+    project.write("own/__init__.py", "from . import b")
+    project.write("own/b.py", "")
+    project.write("own/a.py", "DURING_IMPORT = modules_with_state()")
+    assert importlib.import_module("own.a").DURING_IMPORT == ["own.b", "own"]
+    assert modules_with_state() == ["own.b", "own", "own.a"]
+
+
+def test_traceback_shows_the_sent_source_and_not_the_edited_file(project):
+    project.write("own.py", "import inspect\ndef value(): return inspect.getsource(value)")
+    task = project.submit(importlib.import_module("own").value)
+    project.write("own.py", "import inspect\ndef value(): return 'edited'")
+    assert project.result(task) == "def value(): return inspect.getsource(value)\n"
+
+
+def test_initializer_keeps_a_variable_that_it_has_set_to_its_former_value_or_that_was_nan(project):
+    source = """
+RATE, LIMITS = 1, [float("nan")]
+def set_up():
+    global RATE
+    RATE = 1
+    LIMITS.append(2)
+def call(): return RATE, len(LIMITS)
+"""
+    exec(source, script := {"__name__": "__main__"})
+    initializer = pickling.dumps((script["set_up"], (), {}))
+    script["RATE"] = 5
+    task = project.submit(script["call"])
+    (task / layout.INITIALIZER).write_bytes(initializer)
+    assert project.result(task) == (1, 2)
