@@ -6,6 +6,8 @@ import os
 import pickle
 import random
 import re
+import shutil
+import signal
 import subprocess
 import sys
 import threading
@@ -51,7 +53,8 @@ def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env
     assert is_complete, process.stderr
     assert process.returncode == any(outcome.error for outcome in outcomes)
     assert (directory / layout.JOURNAL).exists() == bool(process.returncode or layout.RETURNED_FILES in env)
-    return outcomes, (directory / layout.LIVE).read_bytes()
+    live = directory / layout.LIVE
+    return outcomes, live.read_bytes() if live.exists() else b""
 
 
 def values_of(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> list[Any]:
@@ -382,3 +385,81 @@ def test_clients_packages_precede_those_of_another_interpreter(tmp_path: Path) -
         graph.finish(future._call, outcome)
     with pytest.raises(fofoca.UnsafeCall, match=f"pytest is 0.1 in the task and {pytest.__version__} here"):
         future.result()
+
+
+def test_each_large_value_of_short_calls_has_its_own_file_and_each_call_of_a_group_is_refused(tmp_path: Path) -> None:
+    def call(number: int) -> object:
+        sys.modules["_fofoca_worker.calls"].GROUP_S = 3600  # All calls then count as short.
+        if number == 900:
+            Path("lost").touch()
+        return bytes(2 << 20) if number in (300, 301) else number
+
+    outcomes, _ = run_task(tmp_path, call, [(number,) for number in range(1000)])
+    assert sum(outcome.calls for outcome in outcomes) == 1000
+    assert len(list(tmp_path.glob(f"{layout.RESULT}.[0-9]*"))) == 2
+
+
+def test_call_may_delete_the_files_of_its_batch(tmp_path: Path) -> None:
+    def call(number: int) -> int:
+        shutil.rmtree(".fofoca", ignore_errors=True)
+        return number
+
+    assert values_of(tmp_path, call, [(0,), (1,)]) == [0, 1]
+
+
+def test_partial_journal_entry_of_a_killed_call_does_not_hide_the_later_results(tmp_path: Path) -> None:
+    def call(number: int) -> int:
+        if number == 1:
+            with open(".fofoca/result.journal", "ab") as journal:
+                journal.write(pickle.dumps(bytes(1000))[:100])
+            os._exit(1)
+        return number
+
+    assert list(map(summary, values_of(tmp_path, call, [(0,), (1,), (2,)]))) == [0, fofoca.JobFailed, 2]
+
+
+def test_call_that_the_stop_of_its_task_interrupts_runs_again(tmp_path: Path) -> None:
+    def call(number: int) -> int:
+        if number and not stopped.exists():
+            stopped.touch()
+            os.kill(os.getppid(), signal.SIGTERM)
+            signal.pause()
+        return number
+
+    stopped = tmp_path / "stopped"
+    assert values_of(tmp_path / "task", call, [(0,), (1,)]) == [0, 1]
+
+
+def test_failed_call_that_has_changed_a_shared_result_is_not_retried(tmp_path: Path) -> None:
+    def call(number: int) -> float:
+        with open("shared", "a") as file:
+            file.write(str(number))
+        return 1 / number
+
+    limits = {layout.CALL_LIMITS: "0 1", layout.RETURNED_FILES: "*"}
+    assert list(map(summary, values_of(tmp_path, call, [(1,), (0,)], **limits))) == [1, ZeroDivisionError]
+    assert (tmp_path / "shared").read_text() == "10"
+
+
+def test_batch_that_crashes_while_it_loads_fails_each_call_once(tmp_path: Path) -> None:
+    class Crash:
+        def __reduce__(self) -> Any:
+            return os._exit, (3,)
+
+    outcomes, _ = run_task(tmp_path, abs, [(Crash(),), (1,), (2,)])
+    assert [type(outcome.error) for outcome in outcomes] == [ChildProcessError]
+
+
+def test_traceback_starts_in_the_call_and_is_not_also_printed(tmp_path: Path, capsys: pytest.CaptureFixture) -> None:
+    (error,) = values_of(tmp_path, lambda: 1 / 0, [()])
+    assert str(error.__cause__).count("File ") == 1
+    assert not capsys.readouterr().err
+
+
+def test_link_to_an_upload_in_another_tasks_directory_is_no_change(tmp_path: Path) -> None:
+    def call() -> None:
+        os.link("data", tmp_path / "other task")
+
+    (tmp_path / "task").mkdir()
+    (tmp_path / "task/data").touch()
+    assert values_of(tmp_path / "task", call, [()]) == [None]

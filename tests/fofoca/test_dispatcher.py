@@ -1,5 +1,6 @@
 """How `Executor.submit` assigns calls to jobs, in virtual time, and how the worker limits a shared job."""
 
+import concurrent.futures
 import linecache
 import os
 import pickle
@@ -9,8 +10,10 @@ import subprocess
 import sys
 import threading
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -21,8 +24,8 @@ from fofoca.functions import payload, pickling
 from fofoca.functions.dispatcher import _Progress
 from fofoca.functions.driver import event, graph
 from fofoca.functions.future import Future
-from fofoca.functions.machine.job_queue import HOLD_S, PROBE_S, PROBES, JobQueue, Shipment, resolve
-from fofoca.functions.machine.model import Call, Content, Outcome, Work
+from fofoca.functions.machine.job_queue import HOLD_S, INLINE_BYTES_MAX, PROBE_S, PROBES, JobQueue, Shipment, resolve
+from fofoca.functions.machine.model import Call, Content, Outcome, Source, Work
 from fofoca.functions.task_events import show_live
 from fofoca.functions.worker import budget, layout
 
@@ -281,3 +284,59 @@ def test_call_that_a_job_returns_is_unaffected_by_the_end_of_that_job() -> None:
         harness.queue.settle(job.shipment, [], 1, is_final=False)
         harness.queue.failed(job.shipment, RuntimeError("the node has failed"))
     assert [future.done() for future in futures] == [True, False, False]
+
+
+def test_call_that_raises_the_memory_error_of_another_job_is_not_repeated() -> None:
+    harness, futures = with_shared_job(2)
+    harness.jobs[-1].deliver([Outcome([2], None, 0.001), Outcome([], fofoca.OutOfMemory(999, "failed", ""))])
+    assert isinstance(futures[1].exception(0), fofoca.OutOfMemory)
+
+
+def test_calls_that_a_job_returns_precede_the_waiting_ones() -> None:
+    harness, _ = with_shared_job(3)
+    harness.add()
+    harness.jobs[-1].finish(count=1)
+    harness.advance(0)
+    assert harness.jobs[-1].numbers == [3, 4, 5]
+
+
+def test_value_of_a_call_whose_job_has_failed_travels_with_its_dependent_call() -> None:
+    harness = Harness()
+    needed = harness.submit(1)
+    content = Content(bytes(INLINE_BYTES_MAX + 1), Source(SimpleNamespace(drop=id), "artifacts", job_id=0))
+    harness.jobs[0].deliver([Outcome([1], None, 0.001, content)])
+    harness.submit(1, "g", needed)
+    assert harness.jobs[-1].needs == [[content.data]]
+
+
+def test_wait_returns_a_cancelled_future() -> None:
+    future = Harness().add()
+    future.cancel()
+    assert concurrent.futures.wait([future], timeout=0).done == {future}
+
+
+def test_report_of_a_slow_call_omits_results_in_files_and_survives_a_redirected_stderr(tmp_path: Path) -> None:
+    def exhaust_budget() -> None:
+        os.dup2(os.open(os.devnull, os.O_WRONLY), 2)
+        (timer,) = (thread for thread in threading.enumerate() if isinstance(thread, threading.Timer))
+        timer.function()
+
+    with start_worker(tmp_path, [(abs, -1), (bytes, 2 << 20), (abs, -2), (exhaust_budget,)], 3600) as process:
+        assert budget.REPORT in process.communicate()[1]
+    reports = []
+    show_live((tmp_path / layout.LIVE).read_bytes(), lambda *report: reports.append(report))
+    ((started, records),) = reports
+    assert (started, [outcome.values for outcome in payload.decode_results(records)[0]]) == (4, [[1]])
+
+
+def test_call_of_a_shared_job_is_unaffected_by_the_directory_and_the_warnings_of_earlier_ones(tmp_path: Path) -> None:
+    def call() -> str:
+        directory = os.getcwd()
+        os.chdir("/")
+        warnings.warn("again", stacklevel=1)
+        return directory
+
+    with start_worker(tmp_path, [(call,), (call,)], 3600) as process:
+        process.communicate()
+    outcomes, _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
+    assert [(outcome.values, len(outcome.events.warnings)) for outcome in outcomes] == [([str(tmp_path)], 1)] * 2

@@ -9,6 +9,7 @@ import pytest
 
 from fofoca.functions import pickling
 from fofoca.functions.shared_generators import mark_map_sent, mark_sent
+from fofoca.functions.worker import loading
 
 
 def generators_in(value):
@@ -40,3 +41,15 @@ def test_array_over_the_buffer_of_a_shared_map_is_recognized(monkeypatch, access
     monkeypatch.setitem(sys.modules, "numpy", SimpleNamespace(ndarray=Array))
     array = Array(base=memoryview(mmap.mmap(-1, 8, access=access)))
     assert pickling._is_writable_map(array) == (access == mmap.ACCESS_WRITE)
+
+
+def test_generator_that_a_call_has_twice_is_one_object_in_the_task():
+    rng = random.Random(0)
+    first, second = loading.loads(pickling.dumps([rng, rng], references=pickling.References(None)), [])
+    assert first is second
+
+
+def test_shuffle_in_a_directory_that_the_task_lacks_is_refused(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(RuntimeError, match="would lose rows"):
+        loading._check_shuffle(str(tmp_path / "file/shuffle"), "own")

@@ -1,5 +1,6 @@
 """Tests for the selection of the files of --sync, and for merging its results."""
 
+import errno
 import json
 import os
 import random
@@ -10,16 +11,20 @@ import sqlite3
 import subprocess
 import threading
 import time
+from collections.abc import Sequence
 from contextlib import closing
 from pathlib import Path
 
 import pytest
 
+from fofoca import sync_cache, sync_results, sync_selection
 from fofoca.command_words import named_paths, programs
+from fofoca.result_names import Original
+from fofoca.sync import Snapshot
 from fofoca.sync_cache import TICK_NS, SyncCache, version_of
 from fofoca.sync_differences import unreachable_paths, unused_environment
 from fofoca.sync_manifest import MANIFEST, REPORT, REPOSITORIES, fingerprint, walk
-from fofoca.sync_results import merge_results
+from fofoca.sync_results import Runs, merge_results, retire_results
 from fofoca.sync_selection import BYTES_MAX, DirectoryTooLarge, Selection, add_rules
 from node.containers.allocations.directory_copies import changed_files, inherit
 from tests.waiting import next_clock_tick
@@ -184,17 +189,21 @@ def test_oversized_directory_is_refused(tmp_path):
         select(root).check_size()
 
 
-def task_results(project: Path, directory: Path, written: dict[str, str]) -> Path:
-    """Return the files that a task returns if it starts in a copy of the project and writes some files."""
+def task_results(project: Path, directory: Path, written: dict[str, str], deleted: Sequence[str] = ()) -> Path:
+    """Return the files that a task returns if it starts in a copy of the project, and writes and deletes some."""
     shutil.copytree(project, directory, symlinks=True)
     manifest = {name: fingerprint(project / name) for name, _ in walk(project)}
     (directory / MANIFEST).write_text(json.dumps({**manifest, REPORT: ""}))
     write(directory, written)
-    changed, _ = changed_files(directory, directory, "", 1 << 20)
+    for name in deleted:
+        shutil.rmtree(directory / name) if (directory / name).is_dir() else (directory / name).unlink()
+    changed, report = changed_files(directory, directory, "", 1 << 20)
     assert [name for name in changed if (directory / name).is_file()] == sorted(written)
     for name, _ in list(walk(directory)):
         if name not in changed and not (directory / name).is_dir():
             (directory / name).unlink()
+    if deleted:
+        (directory / REPORT).write_bytes(report)
     return directory
 
 
@@ -381,3 +390,113 @@ def test_paths_that_do_not_lead_into_the_copy_are_named(tmp_path, monkeypatch, d
     warnings = [danger.text for danger in unreachable_paths([job], tmp_path / directory)]
     warnings += unused_environment([job], tmp_path / directory)
     assert [expected.format(root=tmp_path) in text for text in warnings] == [True] * bool(expected)
+
+
+def test_second_old_copy_of_a_file_does_not_overwrite_the_first(tmp_path):
+    project, warnings = tmp_path / "p", []
+    for version in ("first", "second"):
+        write(project, {"data": version})
+        assert not merge({"": task_results(project, tmp_path / version, {}, ["data"])}, project, warnings.append)
+    assert [(project / "fofoca-7-old" / name).read_text() for name in ("data", "data.2")] == ["first", "second"]
+    assert warnings == ["job 7: the job deleted or renamed these paths. Their old content is in fofoca-7-old: data"] * 2
+
+
+def test_deleted_directory_is_removed_after_its_content(tmp_path):
+    project = write(tmp_path / "p", {"a/b/file": "", "other": ""})
+    assert not merge({"": task_results(project, tmp_path / "0", {}, ["a"])}, project, [].append)
+    assert sorted(os.listdir(project)) == ["fofoca-7-old", "other"]
+
+
+def test_retired_result_leaves_a_directory_that_has_other_files(tmp_path):
+    project = write(tmp_path / "p", {"code": ""})
+    staged = task_results(project, tmp_path / "0", {"alone/out": "", "shared/out": ""})
+    with SyncCache.locked(project) as known:
+        merge_results({"0": staged}, project, 7, known, pytest.fail, runs=Runs("run"))
+        write(project, {"shared/notes": ""})
+        retire_results(project, 8, known, [].append, {"run": ()})
+    assert selected(project) == {"code", "shared/notes"}
+    assert not (project / "alone").exists()
+
+
+def test_renamed_result_of_a_task_that_did_not_read_it_keeps_the_old_content(tmp_path):
+    project = write(tmp_path / "p", {"a_b": "old"})
+    staged = task_results(project, tmp_path / "0", {"a_b": "new"})
+    with SyncCache.locked(project) as known:
+        merge_results({"": staged}, project, 7, known, [].append, {"a_b": Original("a:b")})
+    assert [(project / name).read_text() for name in ("a_b", "fofoca-7-old/a_b")] == ["new", "old"]
+
+
+def test_result_arrives_from_another_file_system(tmp_path, monkeypatch):
+    def rename_within_project(source, target, rename=os.rename):
+        if not Path(source).is_relative_to(project):
+            raise OSError(errno.EXDEV, os.strerror(errno.EXDEV))
+        rename(source, target)
+
+    project = write(tmp_path / "p", {"out": "old"})
+    staged = task_results(project, tmp_path / "0", {"out": "new"})
+    for name in ("rename", "replace"):
+        monkeypatch.setattr(os, name, rename_within_project)
+    assert not merge({"": staged}, project)
+    assert (project / "out").read_text() == "new"
+
+
+def test_new_result_follows_the_local_umask(tmp_path, monkeypatch):
+    project = write(tmp_path / "p", {"code": ""})
+    staged = task_results(project, tmp_path / "0", {"out": ""})
+    (staged / "out").chmod(0o644)
+    monkeypatch.setattr(sync_results, "current_umask", lambda: 0o077)
+    assert not merge({"": staged}, project)
+    assert (project / "out").stat().st_mode & 0o777 == 0o600
+
+
+def test_new_hidden_file_is_not_named_as_an_edited_source(tmp_path):
+    project = write(tmp_path / "p", {"Makefile": ""})
+    staged = task_results(project, tmp_path / "0", {"out": ""})
+    assert not merge({"": staged}, write(project, {".Makefile.swp": ""}))
+
+
+def test_results_arrive_although_the_directory_has_grown_beyond_the_limit(tmp_path, monkeypatch):
+    project = write(tmp_path / "p", {"Makefile": ""})
+    staged = task_results(project, tmp_path / "0", {"a": "", "b": ""})
+    monkeypatch.setattr(sync_selection, "FILES_MAX", 1)
+    with pytest.raises(DirectoryTooLarge):
+        select(staged)
+    assert not merge({"": staged}, project)
+    assert sorted(os.listdir(project)) == ["Makefile", "a", "b"]
+
+
+def test_results_arrive_if_the_cache_cannot_be_written(tmp_path):
+    project = write(tmp_path / "p", {"code": ""})
+    write(tmp_path, {"cache": "a file"})
+    assert not merge({"": task_results(project, tmp_path / "0", {"out": "new"})}, project)
+    assert (project / "out").read_text() == "new"
+
+
+def test_job_of_a_new_cluster_is_awaited_although_an_earlier_one_had_its_id(tmp_path):
+    known = SyncCache(tmp_path)
+    known.expect("a")
+    known.settle(1, "a")
+    known.expect("b")
+    assert known.awaits(1, "b")
+
+
+def test_lock_is_not_sent_and_its_next_holder_uses_the_same_staging_directory(tmp_path):
+    names = set()
+    for _ in range(2):
+        with SyncCache.locked(tmp_path) as known:
+            names.add(known.staging_name)
+    assert len(names) == 1
+    assert not [name for name in selected(tmp_path) if "lock" in name]
+
+
+def test_windows_reuses_no_hash(tmp_path, monkeypatch):
+    status = (write(tmp_path, {"a": ""}) / "a").lstat()
+    monkeypatch.setattr(time, "time_ns", lambda: status.st_ctime_ns + 100 * TICK_NS)
+    monkeypatch.setattr(sync_cache, "IS_WINDOWS", True)
+    for content in "12":
+        with SyncCache.locked(tmp_path) as known:
+            assert known.hash_of("a", [status], content.lower) == content
+
+
+def test_watch_of_a_missing_upload_leaves_the_error_to_the_upload(tmp_path):
+    assert not Snapshot(tmp_path, ["missing"]).is_current()

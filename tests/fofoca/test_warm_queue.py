@@ -1,11 +1,11 @@
-"""The choices of the warm queue that the simulation does not judge, because they only affect speed and resources."""
+"""The choices of the warm queue that the simulation does not judge. Most only affect speed and resources."""
 
 from collections import deque
 from types import SimpleNamespace
 
 import pytest
 
-from fofoca.errors import JobFailed
+from fofoca.errors import JobFailed, ResultLost
 from fofoca.functions.machine.graph import DEPTH_MAX, Graph
 from fofoca.functions.machine.model import Call, Content, Deliver, Outcome, Preserve, Source, Warn, Work
 from fofoca.functions.machine.warm_queue import ATTEMPTS_MAX, WarmQueue
@@ -101,3 +101,49 @@ def test_last_outcome_of_a_batch_is_delivered():
     graph.report(batch, [Outcome(["a"]), Outcome(["b"])])
     pieces = [action.piece for action in graph.actions if isinstance(action, Deliver)]
     assert [piece and piece.outcome.values for piece in pieces] == [["a"], ["b"], None]
+
+
+@pytest.mark.parametrize("is_read", [False, True])
+def test_lost_value_is_computed_again_only_if_the_program_has_not_read_it(is_read):
+    queue = WarmQueue(graph := Graph(), None, 60.0)
+    call = add(queue)
+    (worker,) = queue.workers
+    queue.next_step(worker, 0.0)
+    finish(queue, worker)
+    if is_read:
+        graph.mark_read(call.value)
+    queue.left(worker)
+    dependent = add(queue, [call])
+    assert isinstance(dependent.value.error, ResultLost) == is_read
+    assert len(queue.backlog) == (not is_read)
+
+
+def test_number_of_workers_stays_lower_after_a_failed_start_only_while_calls_wait():
+    queue = WarmQueue(Graph(), None, 60.0)
+    calls = [add(queue, workers_max=2) for _ in range(2)]
+    queue.failed_to_start(next(iter(queue.workers)), JobFailed(1, "failed", ""), is_permanent=True)
+    calls.append(add(queue, workers_max=2))
+    assert len(queue.workers) == 1
+    queue.cancel_waiting(calls)
+    for _ in range(2):
+        add(queue, workers_max=2)
+    assert len(queue.workers) == 2
+
+
+def test_call_of_a_worker_that_yields_precedes_the_waiting_calls():
+    queue = WarmQueue(Graph(), None, 60.0)
+    first, _, _ = (add(queue, workers_max=2) for _ in range(3))
+    yielding, other = queue.workers
+    queue.next_step(yielding, 0.0)
+    queue.stopping(yielding, has_yielded=True)
+    assert queue.next_step(other, 0.0) is first
+
+
+def test_call_that_can_free_a_large_input_precedes_an_earlier_one():
+    queue = WarmQueue(Graph(), None, 60.0)
+    producer, _ = (add(queue, workers_max=1) for _ in range(2))
+    consumer = add(queue, [producer], workers_max=1)
+    (worker,) = queue.workers
+    queue.next_step(worker, 0.0)
+    finish(queue, worker)
+    assert queue.next_step(worker, 0.0) is consumer

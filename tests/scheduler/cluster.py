@@ -41,9 +41,15 @@ class Cluster:
     """A simulated cluster that has already formed, with helpers for acting as a client."""
 
     def __init__(
-        self, nodes: int = 3, run_mean_s: float = 2.0, gpus: Sequence[Sequence[Gpu]] = (), **config: object
+        self,
+        nodes: int = 3,
+        run_mean_s: float = 2.0,
+        gpus: Sequence[Sequence[Gpu]] = (),
+        labels: Sequence[tuple[str, str]] = (),
+        **config: object,
     ) -> None:
         planned = plan(nodes, run_mean_s, **config)
+        planned = replace(planned, labels=tuple((*own, *labels) for own in planned.labels))
         self.world = World(with_host_gpus(planned, gpus) if gpus else planned)
         self.world.begin()
         self.run(5.0)

@@ -75,11 +75,14 @@ def relay(server: Path):
         yield process.stdout.readline().split()
 
 
-def run_on_two_nodes(job: Job, relay: list[str], *words: str, first_rank: int = 0) -> list[tuple[int, list[str], str]]:
-    """Run the ranks 0 and 2 on one node, and rank 1 on another."""
+def run_on_two_nodes(
+    job: Job, relay: list[str], *words: str, first_rank: int = 0, turns: tuple[int, ...] = (0, 1, 0)
+) -> list[tuple[int, list[str], str]]:
+    """Run a step. `turns` has the node of each rank."""
     key, port = relay
-    servers = f"{key} 127.0.0.1 {port} n1 {first_rank},{first_rank + 2} n2 {first_rank + 1}"
-    request = StepRequest(tasks=3, node_count=2, cyclic=True, turns=(0, 1, 0), first_rank=first_rank)
+    ranks = [",".join(str(rank) for rank, turn in enumerate(turns, first_rank) if turn == node) for node in range(2)]
+    servers = f"{key} 127.0.0.1 {port} n1 {ranks[0]} n2 {ranks[1]}"
+    request = StepRequest(tasks=len(turns), node_count=2, cyclic=True, turns=turns, first_rank=first_rank)
     parts = []
     for node in range(2):
         job.environment["SLURMD_NODENAME"] = f"n{node + 1}"
@@ -233,6 +236,11 @@ def test_pmi2_values_reach_other_nodes(job: Job, relay: list[str]) -> None:
     common = "found=FALSE (vector,(0,2,1),(0,1,1))"
     assert first == (0, [f"0 a;;b 1 {common} 0", f"2 a;;b 0 {common} 0"], "")
     assert second == (0, [f"1 a;;b 2 {common} 1"], "")
+
+
+def test_process_mapping_includes_a_last_node_with_fewer_ranks(job: Job, relay: list[str]) -> None:
+    _, (_, lines, _) = run_on_two_nodes(job, relay, sys.executable, "-c", PMI2_CLIENT, turns=(0, 0, 1))
+    assert lines == ["2 a;;b 0 found=FALSE (vector,(0,1,2),(1,1,1)) 2"]
 
 
 def test_task_that_never_joins_stops_the_ranks_of_other_nodes(job: Job, relay: list[str]) -> None:

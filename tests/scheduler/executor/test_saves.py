@@ -5,7 +5,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from scheduler.executor.saves import Mode, Received, Saves
+from scheduler.executor.saves import SERIES_S, Mode, Received, Saves
 
 QUIET_S = 5.0
 POLL_S = 0.02
@@ -249,3 +249,72 @@ def test_appended_file_that_was_rewritten_is_no_log_again() -> None:
             saves.close("model")
             saves.advance(saves.now_s + 1)
         assert ("model" in saves.logs) == is_log
+
+
+@pytest.mark.parametrize(("is_truncated", "log_s"), [(False, QUIET_S), (True, SERIES_S)])
+def test_appends_are_one_save_for_longer_if_they_began_with_a_truncation(is_truncated: bool, log_s: float) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, {"model": Received(100, 0)})
+    saves.write("model", 1, None if is_truncated else 1)
+    while "model" not in saves.logs:
+        saves.close("model")
+        saves.advance(saves.now_s + 1)
+        saves.write("model", 1, 1)
+    assert saves.now_s == log_s + 1
+
+
+def test_slow_temporary_file_beside_the_artifacts_is_no_pause_before_its_rename() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda name: name != "staged", wanted=range(10**6))
+    for name, pause_s in (("model", 0), ("optimizer", 60), ("model", 0)):
+        mixed = replace(saves, name, pause_s)
+    saves.create("staged")
+    saves.advance(saves.now_s + 2 * QUIET_S)
+    saves.close("staged")
+    assert (save := saves.complete()) is None or save.state != mixed
+
+
+def test_name_that_was_renamed_away_is_temporary_again_in_the_next_save() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, {"staged": Received(100, 0)})
+    put(saves, "staged", 100)
+    saves.rename("staged", "model")
+    saves.received = {}
+    saves.create("staged")
+    assert saves.omitted() == {"staged"}
+
+
+def test_rename_of_the_old_version_to_a_backup_belongs_to_the_save_that_replaces_it() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    whole = []
+    for number in range(5):
+        put(saves, "staged", 100)
+        if number:
+            saves.rename("model", "backup")
+        saves.rename("staged", "model")
+        whole.append(saves.state)
+        for step_s in (POLL_S, 1, POLL_S):
+            saves.advance(saves.now_s + step_s)
+    assert (save := saves.complete()) is not None
+    assert save.state in whole
+
+
+@pytest.mark.parametrize(("blind_s", "counts"), [(0.01, True), (0.2, False)])
+def test_first_save_of_unknown_order_counts_if_the_pause_after_it_is_much_longer(blind_s: float, counts: bool) -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    saves.advance(blind_s)
+    saves.rename("", "model")
+    saves.rename("", "optimizer")
+    saves.lose_order(has_missed=False)
+    for _ in range(2):
+        for step_s in (POLL_S, 0.2, POLL_S):
+            saves.advance(saves.now_s + step_s)
+        saves.rename("", "model")
+        saves.rename("", "optimizer")
+    assert (saves.complete() is not None) == counts
+
+
+def test_one_long_pause_after_missed_operations_is_no_proof_of_the_order() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    saves.lose_order()
+    for pause_s in (0, 3, 0):
+        saves.rename("", "model")
+        replace(saves, "optimizer", pause_s)
+    assert saves.complete() is None
