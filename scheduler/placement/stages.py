@@ -7,10 +7,10 @@ Each stage has its own `PlacementEngine`, and a cluster without GPUs whose headr
 the main one. The other engines are created and updated only when a search reaches them.
 """
 
+from collections import Counter
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import chain
 
 from scheduler.model.allocated import count_gpus
 from scheduler.model.gpu_packing import gpu_room, needed_mib, needs_of, without_idle_gpus
@@ -26,8 +26,10 @@ from scheduler.placement.score import Policy
 GPU_RESERVE_SHARE = 0.75
 """The default share of a node's CPU and memory that is reserved for its GPUs while all of them are free."""
 GPUS_MAX = 16
+"""Each number of requested GPUs has its own stage and engine. Larger requests share the last one, which bounds them."""
 UNUSED_NODES_MIN = 8
 UNUSED_SHARE_MIN = 0.1
+"""The default reserve spares this number or share of empty nodes, or jobs that need a whole node would wait longer."""
 _UNAVAILABLE = Resources(cpu_milli=-1, memory_bytes=-1)
 
 
@@ -54,7 +56,7 @@ def _beside_gpu_reserve(node: Node, taken_gpus: int = 0) -> Resources:
 
 
 def _is_unused(node: Node) -> bool:
-    """Return whether a node has no task, and has only the default reserve."""
+    """Return whether a job could take the whole node, and the node has only the default reserve."""
     return node.free.get(WHOLE_NODE) > 0 and node.report is not None and node.report.gpu_reserve is None
 
 
@@ -117,6 +119,8 @@ class StagedSearch:
         self._limited_nodes: set[str] = set()
         self._shared_gpus: dict[str, tuple[tuple[int, int], ...]] = {}
         """The `GpuRoom.shared` of the nodes that have any."""
+        self._shared_rooms: Counter[tuple[int, int]] = Counter()
+        """The number of those GPUs with each room. Many have the same."""
         self._without_gpus = _Stage(self._unless_gpu_node)
         self._beside_reserve = {
             (has_spare_nodes, gpus): _Stage(partial(capacity_of, taken_gpus=gpus))
@@ -177,7 +181,10 @@ class StagedSearch:
     def update_free(self, node: Node) -> None:
         name = node.name
         if name in self._gpu_nodes:
+            had_spare_nodes = self._has_spare_nodes
             self._update_gpu_use(node)
+            if had_spare_nodes != self._has_spare_nodes:
+                self._cpu_job_stages = self._select_stages()
         if name not in self._nodes or node.is_limited != (name in self._limited_nodes):
             self.update_node(node)
         self._main.update_free(node)
@@ -190,14 +197,17 @@ class StagedSearch:
         return len(self._unused_gpu_nodes) > max(UNUSED_NODES_MIN, len(self._gpu_nodes) * UNUSED_SHARE_MIN)
 
     def _update_gpu_use(self, node: Node) -> None:
-        had_spare_nodes = self._has_spare_nodes
         _set_member(self._unused_gpu_nodes, node.name, node.name in self._gpu_nodes and _is_unused(node))
-        if had_spare_nodes != self._has_spare_nodes:
-            self._cpu_job_stages = self._select_stages()
+        self._forget_shared_gpus(node.name)
         if shared := gpu_room(node.free.extra).shared:
             self._shared_gpus[node.name] = shared
-        else:
-            self._shared_gpus.pop(node.name, None)
+            self._shared_rooms.update(shared)
+
+    def _forget_shared_gpus(self, name: str) -> None:
+        for room in self._shared_gpus.pop(name, ()):
+            self._shared_rooms[room] -= 1
+            if not self._shared_rooms[room]:
+                del self._shared_rooms[room]
 
     def set_consolidating(self, is_consolidating: bool) -> None:
         self.is_consolidating = is_consolidating
@@ -208,7 +218,7 @@ class StagedSearch:
         self._gpu_nodes.discard(name)
         self._unused_gpu_nodes.discard(name)
         self._limited_nodes.discard(name)
-        self._shared_gpus.pop(name, None)
+        self._forget_shared_gpus(name)
         self._cpu_job_stages = self._select_stages()
         self._main.remove_node(name)
         for stage, engine in self._created.items():
@@ -302,8 +312,7 @@ class StagedSearch:
 
     def _may_join(self, part: Dimension) -> bool:
         """Return whether any shared GPU has room for a part. A search that finds none would visit every node."""
-        rooms = set(chain.from_iterable(self._shared_gpus.values()))
-        return any(needed_mib(part, size_mib) <= free_mib for free_mib, size_mib in rooms)
+        return any(needed_mib(part, size_mib) <= free_mib for free_mib, size_mib in self._shared_rooms)
 
     def _new_engine(self, capacity_of: Callable[[Node], Resources], rank: Rank | None) -> PlacementEngine:
         if rank is None and self._policy.custom is not None:
