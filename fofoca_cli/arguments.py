@@ -76,7 +76,6 @@ class JobId(JobReference[int]):
 
 
 JOB_ID = JobId()
-READ_JOB_ID = JobId(only_reads=True)
 WHOLE_ID = JobId(whole=True, suggested_states="succeeded,failed,lost,cancelled")
 READ_WHOLE_ID = JobId(only_reads=True, whole=True)
 

@@ -5,7 +5,6 @@ and exits with its exit code. If the client disconnects, the session times out a
 """
 
 import shutil
-import sys
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -18,11 +17,9 @@ from fofoca_cli.support.exec_session import ExecSession
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from fofoca_cli.support.waiting import is_retryable
 from node.base.errors import AgentUnreachable, ApiProblem, ClientError
-from node.base.plain_text import printable
 
 SESSION_SCRIPT = 'echo $$ >/tmp/.session; "$@"; code=$?; echo $code >/tmp/.session.code; exit $code'
 POLL_INTERVAL_S = 0.1
-EXPLAIN_AFTER_S = 2.0
 END_WAIT_S = 10
 IDLE_TIMEOUT_S = 120
 """How long the command continues to run after the last request from its client."""
@@ -78,18 +75,13 @@ def run(agents: Agents, job: int, command: Callable[[], Sequence[str]], *, inter
     return code
 
 
-def wait_until_running(agents: Agents, job: int, *, explain: bool = False) -> None:
-    """Wait until a job runs. With `explain`, print once why it is pending. Raises CommandError if it finishes first."""
+def wait_until_running(agents: Agents, job: int) -> None:
+    """Wait until a job runs. Raises CommandError if it finishes first."""
     last_response_s = time.monotonic()
-    explain_s = last_response_s + EXPLAIN_AFTER_S
     while True:
         try:
             status = agents.get_job(job).json()
             last_response_s = time.monotonic()
-            if explain and status["state"] == "pending" and last_response_s > explain_s:
-                summary = agents.explain_job(job).json()["summary"]
-                print(f"fofoca: job {job} is pending: {printable(summary)}", file=sys.stderr)
-                explain = False
         except (AgentUnreachable, ApiProblem) as error:
             if not is_retryable(error, last_response_s):
                 raise

@@ -8,8 +8,7 @@ from fofoca_cli import output
 from fofoca_cli.explanation import place_lines
 from fofoca_cli.support.expected_starts import describe_expected_start
 from node.base.errors import ApiProblem
-lazy from node.agent.notify.advice import describe_gpus
-lazy from scheduler.model.gpu_usage import from_document
+lazy from node.agent.notify.advice import format_gpu_usage, gpu_usage_of
 
 ROWS_MAX = 20
 """The number of rows that follow a summary on a terminal."""
@@ -70,7 +69,7 @@ def _usage(usage: MeasuredTasksDocument) -> str:
 
 
 def _gpu_lines(state: str, usage: MeasuredTasksDocument) -> Iterator[str]:
-    if usage.get("gpu") and (facts := describe_gpus(from_document(usage.get("gpu")))):
+    if facts := format_gpu_usage(gpu_usage_of(usage)):
         yield f"GPUs of {state} tasks: {facts}"
 
 

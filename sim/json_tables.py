@@ -14,9 +14,9 @@ from typing import Any
 
 import msgspec
 
+from scheduler.model.resources import MIB
 from scheduler.text_encoding import check_json_depth
 
-MIB = 1 << 20
 JOBS = ("JobIDRaw", "User", "Account", "Partition", "Submit", "Start", "ElapsedRaw", "TimelimitRaw", "AllocCPUS",
         "ReqCPUS", "AllocTRES", "Eligible", "QOS", "End", "ReqTRES", "JobID", "Cluster", "NodeList",
         "TotalCPU")  # fmt: skip

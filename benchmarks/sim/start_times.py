@@ -20,7 +20,7 @@ from benchmarks.traces import TRACES_DIRECTORY, require_trace
 from scheduler.model.encoding import UNCONVERTED
 from scheduler.model.job import JobSpec
 from scheduler.model.report import Report
-from scheduler.model.resources import WHOLE, Resources
+from scheduler.model.resources import MIB, WHOLE, Resources
 from scheduler.model.settings import Ranking
 from scheduler.model.start_forecast import HISTORY_JOBS, ActiveJob, ClusterState, CurrentRun, JobBatch, PastRun
 from scheduler.queries.start_inputs import shape_of
@@ -30,7 +30,7 @@ from sim.planning.starts.replay import Replay
 from sim.planning.starts.run_times import Draw, TaskKind
 from sim.replay.agents_queue import AgentsQueue
 from sim.replay.job_resolver import Rules
-from sim.replay.job_shapes import MIB, Host
+from sim.replay.job_shapes import Host
 from sim.replay.jobs import replay_jobs
 from sim.replay.share_meter import ShareMeter
 from sim.replay.workload import Details, Workload

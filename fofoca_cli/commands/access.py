@@ -216,9 +216,7 @@ def token_create(name: str | None, user: str | None, role: str, lifetime: str, p
     """
     require_linux("`fofoca token create`", or_macos=True)
     if (name is None) == (user is None):
-        raise click.UsageError(
-            "Specify the user exactly once, either as NAME or with --user NAME.", click.get_current_context()
-        )
+        raise click.UsageError("Specify the user exactly once, either as NAME or with --user NAME.")
     key = read_keys(path or _key_file()).primary
     new_token = Tokens(key).create(name or user or "", role, time.time(), parse_duration(lifetime, "lifetime"))
     print(new_token, flush=True)

@@ -12,7 +12,7 @@ from fofoca_cli import output
 from fofoca_cli.arguments import READ_WHOLE_ID
 from fofoca_cli.support import connect
 from fofoca_cli.support.task_pages import fetch_full_job
-from node.agent.notify.advice import advice, describe_gpus, gpu_advice, summarize_usage
+from node.agent.notify.advice import advice, format_gpu_usage, gpu_advice, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
@@ -69,7 +69,7 @@ def _describe_finished(agents: Agents, whole: JobDocument) -> Iterator[str]:
             requested = _amounts(job["asked"].get("cpu_milli", 0), job["asked"].get("memory_bytes", 0))
             used = _amounts(round(1000 * usage.cpu_s / max(usage.run_s, 1.0)), usage.peak_bytes)
             yield f"{job['id']} {job['name']}: requests {requested}, used {used} for {output.duration(usage.longest_s)}"
-            if gpus := describe_gpus(usage.gpu):
+            if gpus := format_gpu_usage(usage.gpu):
                 yield f"  GPUs: {gpus}"
             lines = [f"It {line}" for line in advice(job["asked"], usage)] + memory_advice(job)
             yield from (f"  {line}" for line in lines or ["No recommendations: a smaller request would save little"])

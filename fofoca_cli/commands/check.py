@@ -112,7 +112,7 @@ def shutdown(config: Path | None, for_good: bool, force: bool, leave_volumes: bo
     require_linux("`fofoca node shutdown`")
     if (force or leave_volumes) and not for_good:
         option = "--force" if force else "--leave-volumes"
-        raise click.UsageError(f"{option} requires --for-good.", click.get_current_context())
+        raise click.UsageError(f"{option} requires --for-good.")
     settings = load_local_config(config)
     if for_good and in_use(settings.data_dir):
         raise CommandError(

@@ -28,12 +28,12 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import BAD_INPUT, TEMPORARY_FAILURE, CommandError
 from node.base.errors import AgentUnreachable, ApiProblem
 from node.base.notation.quantities import parse_duration
-lazy from fofoca.transport.authority import PATH
+lazy from fofoca.transport import authority
 lazy from node.agent import strictness
 lazy from node.agent.data_directory import DataDirectory
 lazy from node.config.agent import AgentConfig
 lazy from node.peers.joining import host_setup
-lazy from node.peers.joining.invitation import Invitation, Newcomer, Welcome
+lazy from node.peers.joining.invitation import PATH, Invitation, Newcomer, Welcome
 lazy from scheduler.text_encoding import BadText, decode_text
 
 TOKEN_FILE_BYTES_MAX = 4_096
@@ -73,7 +73,7 @@ def certificate() -> None:
     after `fofoca key add` and after `fofoca key rm`.
     """
     try:
-        click.echo(connect.agents().get(PATH).body.decode(), nl=False)
+        click.echo(connect.agents().get(authority.PATH).body.decode(), nl=False)
     except ApiProblem as problem:
         if problem.code != "unknown-route":
             raise
@@ -311,7 +311,7 @@ def _read_token(token: str | None, file: BinaryIO | None) -> str:
     if token is not None and file is None:
         return token
     if token is not None or file is None:
-        raise click.UsageError("Specify either --token or --token-file.", click.get_current_context())
+        raise click.UsageError("Specify either --token or --token-file.")
     try:
         return decode_text(file.read(TOKEN_FILE_BYTES_MAX))
     except BadText:  # Its message could reveal the token.
@@ -375,8 +375,6 @@ def _print_invitation(response: InvitationDocument) -> None:
 
 
 def _request_join(agent_address: AgentAddress, invitation: Invitation, newcomer: Newcomer) -> Welcome:
-    from node.peers.joining.invitation import PATH, Welcome
-
     # The invitation encrypts the exchange, and there is no token with which to verify a certificate.
     agents = Agents([agent_address], None, connect.ca_file() if agent_address.tls else None, allows_plain_text=True)
     try:

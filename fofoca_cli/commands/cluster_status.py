@@ -84,7 +84,7 @@ def notify(webhook: str | None, mail: str | None, off: bool, test: bool) -> list
     """
     if off:
         if webhook is not None or mail is not None or test:
-            raise click.UsageError("Cannot combine --off with other options.", click.get_current_context())
+            raise click.UsageError("Cannot combine --off with other options.")
         webhook = mail = ""
     elif webhook == "-":
         webhook = sys.stdin.read(URL_CHARS_MAX).strip()

@@ -26,7 +26,7 @@ def cluster_version(hold: bool, release: bool) -> VersionStatusDocument:
     and you can no longer roll back. A hold lasts until you release it.
     """
     if hold and release:
-        raise click.UsageError("Cannot specify both --hold and --release.", click.get_current_context())
+        raise click.UsageError("Cannot specify both --hold and --release.")
     agents = connect.agents()
     if hold or release:
         return agents.post_cluster_version({"held": hold}).json()

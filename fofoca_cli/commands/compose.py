@@ -119,31 +119,14 @@ class UpCommand(click.Command):
 @orphans_option
 @copy_option
 @shared_option
-def up(
-    services: tuple[str, ...],
-    scale: tuple[str, ...],
-    ingress: tuple[str, ...],
-    pull: str | None,
-    plan: bool,
-    remove_orphans: bool,
-    **flags: bool,
-) -> None:
+def up(plan: bool, **options: Any) -> None:
     """Create or update services and their dependencies, and wait until they are healthy.
 
     The whole project is checked first. If any service would be refused, nothing changes. Services whose definition has
     not changed keep running.
     """
     with _recording_failure(click.get_current_context(), is_plan=plan):
-        _deploy(
-            project=Project.selected(needs_file=True),
-            services=services,
-            scale=scale,
-            ingress=ingress,
-            pull=pull,
-            plan=plan,
-            remove_orphans=remove_orphans,
-            flags=flags,
-        )
+        _deploy(Project.selected(needs_file=True), plan=plan, **options)
 
 
 def _deploy(
@@ -154,7 +137,7 @@ def _deploy(
     pull: str | None,
     plan: bool,
     remove_orphans: bool,
-    flags: dict[str, bool],
+    **flags: bool,
 ) -> None:
     file = project.file
     named = [file.require(service) for service in services]

@@ -55,7 +55,7 @@ def exec(
     if command[0] == "--":
         command = command[1:]
     if not command:
-        raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
+        raise click.UsageError("No command to run. Add the command after --.")
     if empty := next((name for name, value in (("workdir", workdir), ("user", user)) if value == ""), None):
         raise InvalidValue(empty, "", "The value must not be empty. Check for an unset shell variable.")
     if env:

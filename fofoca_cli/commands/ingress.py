@@ -14,7 +14,6 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import CommandError
 from fofoca_cli.support.risk_prompt import print_warning
 
-NAMES_SHOWN_MAX = 10
 MAC_KEY_VARIABLE = "ACME_MAC_KEY"
 PEM_BYTES_MAX = 64 << 10
 PEM_FILE = click.File("rb")

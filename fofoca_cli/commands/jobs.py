@@ -36,14 +36,14 @@ from fofoca_cli.support.expected_starts import describe_expected_start
 from fofoca_cli.support.job_actions import JobResult
 from fofoca_cli.support.task_pages import fetch_full_job, tasks_from
 from fofoca_cli.wholes import checked, this_run_option
-from node.agent.notify.advice import advice, describe_gpus, summarize_usage
+from node.agent.notify.advice import advice, format_gpu_usage, gpu_usage_of, summarize_usage
 from node.base.errors import ApiProblem
 from node.base.notation.task_ranges import format_ranges
 from node.base.plain_text import printable
 from node.operations.job_outcome import memory_advice
+from scheduler.model.formatting import format_count
 from scheduler.model.ranges import index_ranges, ranges_contain
 from scheduler.model.reason_tags import is_out_of_memory
-lazy from scheduler.model.gpu_usage import from_document
 lazy from scheduler.model.resources import format_amount
 lazy from scheduler.model.spec.user import HOST_IMAGE
 
@@ -315,7 +315,7 @@ def cancel(ids: tuple[JobTasks, ...], all_jobs: bool, reruns: int | None) -> Non
     --all applies only to your own jobs, even if you are an operator. Schedules continue to start new runs.
     """
     if bool(ids) == all_jobs:
-        raise click.UsageError("Specify either job IDs or --all.", click.get_current_context())
+        raise click.UsageError("Specify either job IDs or --all.")
     agents = connect.agents()
     if all_jobs:
         _cancel_all(agents)
@@ -420,8 +420,7 @@ def _peak(task: TaskDocument) -> str:
 
 
 def _gpu_usage(task: TaskDocument) -> str:
-    result = task.get("result")
-    return describe_gpus(from_document(result["gpu"]), with_energy=False) if result and result.get("gpu") else ""
+    return format_gpu_usage(gpu_usage_of(task.get("result") or {}), with_energy=False)
 
 
 def _row(task: TaskDocument) -> str:
@@ -489,14 +488,14 @@ def describe_size(request: AskedDocument) -> str:
             return f"Each row sets {printable(own)}. The smallest requests {amounts}{growth}"
         return f"Each task requests {amounts}{growth}"
     nodes = gang.get("nodes", 1)
-    node_range = _counted(nodes, "node")
+    node_range = format_count(nodes, "node")
     if gang.get("nodes_max", 0) > nodes:
         node_range = f"{nodes} to {gang['nodes_max']} nodes"
     tasks = gang.get("tasks") or gang.get("gpus", 0) * gang.get("tasks_per_gpu", 0)
     if tasks:
-        sentences = [f"It requests {_counted(tasks, 'task')} on {node_range}"]
+        sentences = [f"It requests {format_count(tasks, 'task')} on {node_range}"]
     else:
-        sentences = [f"It requests {node_range} with {_counted(gang.get('tasks_per_node', 1), 'task')} each"]
+        sentences = [f"It requests {node_range} with {format_count(gang.get('tasks_per_node', 1), 'task')} each"]
     per_task = gang.get("per_task")
     if task_amounts := _amounts(request if per_task is None else per_task):
         sentences.append(f"Each task requests {task_amounts}{_gpu_memory(request) if per_task is None else ''}")
@@ -516,13 +515,10 @@ def describe_layouts(tasks: Sequence[TaskDocument], *, is_array: bool) -> Iterat
         if task.get("layout") and task["state"] != "pending":
             title = f"Layout of element {task['index']}" if is_array else "Layout"
             shares = (
-                f"{_counted(share['tasks'], 'task')} on {share['node']} ({_amounts(share)})" for share in task["layout"]
+                f"{format_count(share['tasks'], 'task')} on {share['node']} ({_amounts(share)})"
+                for share in task["layout"]
             )
             yield f"{title}: {', '.join(shares)}"
-
-
-def _counted(count: int, noun: str) -> str:
-    return f"1 {noun}" if count == 1 else f"{count} {noun}s"
 
 
 def _amounts(size: AskedDocument | GangAmountDocument | NodeShareDocument) -> str:

@@ -209,7 +209,7 @@ def execute(name: str, command: tuple[str, ...]) -> None:
     if command[0] == "--":
         command = command[1:]
     if not command:
-        raise click.UsageError("No command to run. Add the command after --.", click.get_current_context())
+        raise click.UsageError("No command to run. Add the command after --.")
     running = lab_status.running()
     node = lab_status.node_of(running, name)
     lab_status.require_on(node)

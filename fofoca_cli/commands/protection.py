@@ -42,7 +42,7 @@ def protect(hosts: tuple[str, ...], off: bool) -> ClusterDocument:
     when the third host joins.
     """
     if off and hosts:
-        raise click.UsageError("Cannot specify hosts with --off.", click.get_current_context())
+        raise click.UsageError("Cannot specify hosts with --off.")
     return set_high_availability(connect.agents(), protected=not off, hosts=hosts)
 
 

@@ -250,9 +250,7 @@ def usage(keys: str, as_csv: bool, as_json: bool, **wanted: str | None) -> None:
     chosen = keys.split(",")
     unknown = next((key for key in chosen if key not in KEYS), None)
     if unknown is not None:
-        raise click.UsageError(
-            f"--by: {unknown!r} is not valid. Use one or more of {', '.join(KEYS)}.", click.get_current_context()
-        )
+        raise click.UsageError(f"--by: {unknown!r} is not valid. Use one or more of {', '.join(KEYS)}.")
     by = "job" if "job" in chosen else "day"
     response = connect.agents().list_usage(by=by, first=wanted["first"], last=wanted["last"])
     output.print_history_notes(response.headers, "Use `fofoca job history` to export all of them.")

@@ -42,7 +42,7 @@ def rebalance(only_plan: bool, job: int | None, pack: bool, as_json: bool) -> No
     ready. The rebalance continues if the command is interrupted.
     """
     if pack and job is not None:
-        raise click.UsageError("Cannot specify both --for and --pack.", click.get_current_context())
+        raise click.UsageError("Cannot specify both --for and --pack.")
     plan = connect.agents().rebalance({"job": job, "pack": pack, "plan": only_plan}).json()
     if not as_json:
         _print_plan(plan)

@@ -238,7 +238,6 @@ def _with_terminal(command: tuple[str, ...], options: dict[str, Any], *, interac
 
 
 def job_exit_code(finished_job: JobDocument) -> int:
-    """Return the exit code for a finished job."""
     codes = [_task_exit_code(task) for task in finished_job["tasks"]]
     if highest := max(codes, default=TASK_FAILED):
         return highest

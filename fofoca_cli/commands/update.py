@@ -47,9 +47,7 @@ def update(job: JobTasks, **options: Any) -> TasksChangedDocument:
     body = body_of(options)
     job_body.reject_empty_values(click.get_current_context(), {**options, "reservation": None})
     if not body:
-        raise click.UsageError(
-            "Nothing to update. Specify a limit, such as --memory 512M.", click.get_current_context()
-        )
+        raise click.UsageError("Nothing to update. Specify a limit, such as --memory 512M.")
     single_task = job.tasks[0][0] if size(job.tasks) == 1 else None  # the form that first-release agents accept
     selector = job.selector if single_task is None else job.id
     with job_body.errors_with_option_names():

@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from enum import Enum, auto
 from typing import NamedTuple
 
-from node.network.netlink import DUMP, NETFILTER, attributes, query_netlink
+from node.network.netlink import DUMP, NETFILTER, attribute, attributes, query_netlink
 
 INGRESS_PORTS = (80, 443)
 _SOCK_DIAG = 4
@@ -74,14 +74,10 @@ def _listeners() -> Iterator[tuple[str, int]]:
 
 
 def _map_keys(table: bytes, name: bytes) -> Iterator[Port]:
-    request = _INET_TABLES + _attribute(_TABLE, table) + _attribute(_SET, name)
+    request = _INET_TABLES + attribute(_TABLE, table) + attribute(_SET, name)
     for response in query_netlink(NETFILTER, _GET_ELEMENTS, DUMP, request):
         elements = dict(attributes(response[4:])).get(_ELEMENTS, b"")
         for _, element in attributes(elements):
             key = dict(attributes(element))[_KEY]
             protocol, number = struct.unpack_from("!B3xH", dict(attributes(key))[_VALUE])
             yield Port(number, _PROTOCOLS[protocol])
-
-
-def _attribute(kind: int, value: bytes) -> bytes:
-    return struct.pack("=HH", 4 + len(value), kind) + value + bytes(-len(value) % 4)

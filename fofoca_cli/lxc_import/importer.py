@@ -9,7 +9,7 @@ import shlex
 import sys
 from collections.abc import Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from tarfile import TarInfo
 from typing import IO, Any
@@ -59,10 +59,8 @@ class LxcImport:
             mount for option in ("volume", "tmpfs", "config") for mount in read(option, typed[option], option)
         )
         mounts = Mounts(name, {mount["target"] for mount in typed_mounts})
-        try:
+        with _reading():
             self._translation = translate(read_config(config), mounts, root)
-        except OSError as error:
-            raise _unreadable(error) from None
         if self._translation.invalid_user and not typed["user"]:
             raise CommandError(f"{self._translation.invalid_user} Add --user UID:GID.")
         self._sources = mounts.sources
@@ -70,11 +68,9 @@ class LxcImport:
         self.command = command or self._translation.command
         self._translated = self._translation.options | mounts.options()
         self._is_running = _is_running(config, self._root)
-        try:
+        with _reading():
             self._ranges = ranges_on_disk(self._root, self._translation.id_ranges)
             self._translated["systemd"] = self._boots_systemd()
-        except OSError as error:
-            raise _unreadable(error) from None
         self._choose_memory(typed)
         self.options = {**typed, "image": EMPTY_IMAGE}
         for option, value in self._translated.items():
@@ -144,10 +140,8 @@ class LxcImport:
         paths = (os.path.join(parent, name) for parent, _, names in os.walk(top) for name in names)
         volumes = tuple(top + path for path in self._volumes_in_root())
         paths = (path for path in paths if not path.startswith(volumes))
-        try:  # As on a node, a file with several hard links counts once.
+        with _reading():  # As on a node, a file with several hard links counts once.
             blocks = {(file.st_dev, file.st_ino): file.st_blocks for file in map(os.lstat, paths)}
-        except OSError as error:
-            raise _unreadable(error) from None
         size_bytes = 512 * sum(blocks.values())
         if size_bytes > limit_bytes > 0:
             raise CommandError(
@@ -248,16 +242,17 @@ def _pack(
             entry.linkname = prefix + entry.linkname.removeprefix(top)
         return True
 
-    try:
-        with suppress(BrokenPipeError), output:  # The reader reports why it has stopped.
-            archive_worker.pack(output, top, convert)
-    except OSError as error:
-        raise _unreadable(error) from None
+    with _reading(), suppress(BrokenPipeError), output:  # The reader reports why it has stopped.
+        archive_worker.pack(output, top, convert)
     if archive_worker.warnings:
         raise CommandError(f"Cannot copy {directory}: its files are changing. Stop the LXC container first.")
     return unmapped
 
 
-def _unreadable(error: OSError) -> CommandError:
-    advice = " Run the command as root or under lxc-usernsexec." if isinstance(error, PermissionError) else ""
-    return CommandError(f"Cannot read {error.filename}: {error.strerror}.{advice}")
+@contextmanager
+def _reading() -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        advice = " Run the command as root or under lxc-usernsexec." if isinstance(error, PermissionError) else ""
+        raise CommandError(f"Cannot read {error.filename}: {error.strerror}.{advice}") from None

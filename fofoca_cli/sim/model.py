@@ -6,7 +6,7 @@ from typing import Any
 import click
 
 from fofoca_cli.sim.progress import check_writable, open_result
-lazy from sim.replay.workload import lublin as draw
+lazy from sim.replay import workload
 lazy from sim.traces.swf import write_swf
 
 
@@ -31,7 +31,7 @@ def lublin(output: str, processors: int, **options: Any) -> None:
     `fofoca sim run OUT.swf`.
     """
     check_writable("--output", output)
-    work = draw(processors=processors, **options)
+    work = workload.lublin(processors=processors, **options)
     with open_result(output) as out:
         write_swf(out, work, processors, [None] * len(work))
 
@@ -50,10 +50,8 @@ def services(output: str, **options: Any) -> None:
 
     Replay the trace with `fofoca sim run --cluster CLUSTER.toml --pods OUT.csv --arrivals trace`.
     """
-    from sim.replay.workload import services as draw
-
     check_writable("--output", output)
-    containers = draw(**options)
+    containers = workload.services(**options)
     with open_result(output) as out:
         out.write("cpu_milli,memory_mib,creation_time,deletion_time\n")
         for container in containers:

@@ -8,7 +8,7 @@ import click
 from fofoca_cli import output
 from fofoca_cli.support.exit_codes import TASK_FAILED, CommandError
 from node.base.notation.quantities import parse_duration, parse_size
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 lazy from sim.agents.site_rush import Rush, RushResult, fewest_hosts, replay
 
 HOSTS_MAX = 100
@@ -55,7 +55,7 @@ def rush(host_memory: str, hosts: int | None, as_json: bool, **load: Any) -> Non
     elif results:
         _print_results(results)
         if needed:
-            print(f"\nThis rush needs {needed} {pluralize('host', needed)} of {output.size(sizes[0])}.")
+            print(f"\nThis rush needs {format_count(needed, 'host')} of {output.size(sizes[0])}.")
     if is_search and not needed:
         raise CommandError(f"This rush needs more than {HOSTS_MAX} hosts. Try a larger --host-memory.", TASK_FAILED)
     if results[-1].failures:

@@ -67,10 +67,10 @@ def parse_signal(text: str) -> int:
     return int(number)
 
 
-def format_extras(extra: Mapping[str, int | str], sign: str = ":") -> list[str]:
+def format_extras(extra: Mapping[str, int | str]) -> list[str]:
     """Format generic resources such as `gpu:a100:2`. A resource that has types is listed by type only."""
     typed = {name.partition("/")[0] for name in extra if "/" in name}
-    return [f"{name.replace('/', ':')}{sign}{count}" for name, count in sorted(extra.items()) if name not in typed]
+    return [f"{name.replace('/', ':')}:{count}" for name, count in sorted(extra.items()) if name not in typed]
 
 
 def parse_memory(text: str, field: str = "mem") -> int:

@@ -18,7 +18,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 
 FAILURES_MAX = 2
 """The number of instance failures at which the rollout of a new version is aborted."""
@@ -241,7 +241,7 @@ def _describe_step(
     else:
         cause = "there is no capacity for both old and new instances"
     if start:
-        phrases.append(f"starting {_format_count(start)} of version {goal.version}")
+        phrases.append(f"starting {format_count(start, 'instance')} of version {goal.version}")
     if stop:
         explanation = f" first, because {cause}" if to_evict else ""
         phrases.append(f"stopping {_format_instances(stop)}{explanation}")
@@ -252,7 +252,9 @@ def _describe_step(
             where = f" on {first.node}"
         else:
             where = ""
-        phrases.append(f"waiting for {_format_count(len(starting))} of version {goal.version}{where}{reason}")
+        phrases.append(
+            f"waiting for {format_count(len(starting), 'instance')} of version {goal.version}{where}{reason}"
+        )
     elif not phrases:
         explanation = f" first, because {cause}" if goal.in_place else ""
         phrases.append(f"waiting for {_format_instances(stopping)} to stop{explanation}")
@@ -261,8 +263,4 @@ def _describe_step(
 
 def _format_instances(instances: Sequence[RolloutInstance]) -> str:
     versions = ", ".join(str(version) for version in sorted({instance.version for instance in instances}))
-    return f"{_format_count(len(instances))} of version {versions}"
-
-
-def _format_count(count: int) -> str:
-    return f"{count} {pluralize('instance', count)}"
+    return f"{format_count(len(instances), 'instance')} of version {versions}"

@@ -14,9 +14,9 @@ from scheduler.core.effects import Effects
 from scheduler.executor.allocation import LocalAllocation
 from scheduler.executor.part import NodePart, NodeShared, StopTaskCallback, emit_task_event
 from scheduler.model.events import DeviceError, GpusMeasured, ResourcesMeasured
-from scheduler.model.gpus import MIB
 from scheduler.model.notice import Notice, NoticeKind
 from scheduler.model.reason_tags import OUT_OF_GPU_MEMORY, is_out_of_gpu_memory
+from scheduler.model.resources import MIB
 from scheduler.model.task import AllocationId, Result
 
 AFTERMATH_S = 60.0

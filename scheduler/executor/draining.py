@@ -15,7 +15,7 @@ from scheduler.core.effects import Effects
 from scheduler.core.records import META, Rows
 from scheduler.executor.part import NodePart, NodeShared
 from scheduler.model.events import Drain, SetAccepting
-from scheduler.model.formatting import abbreviate_list, pluralize
+from scheduler.model.formatting import abbreviate_list, format_count
 from scheduler.model.job import JobKind
 from scheduler.model.messages import BATCH_MAX, Evict
 from scheduler.model.notice import Notice, NoticeKind
@@ -156,7 +156,7 @@ class DrainState(NodePart):
             subject = "their home node is"
         else:
             subject = "their home nodes are"
-        return f"{count} {pluralize('task', count)} cannot be moved: {subject} unreachable: {home_list}"
+        return f"{format_count(count, 'task')} cannot be moved: {subject} unreachable: {home_list}"
 
     def flush(self, fx: Effects) -> None:
         self._evictions.flush(fx)

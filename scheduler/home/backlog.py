@@ -10,8 +10,7 @@ from scheduler.core.shares import is_below_threshold
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.environment import Base
 from scheduler.model.errors import Overloaded, OwnerOverloaded
-
-MIB = 1 << 20
+from scheduler.model.resources import MIB
 
 
 class Backlog:

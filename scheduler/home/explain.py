@@ -22,7 +22,7 @@ from scheduler.home.unfit_nodes import describe_unfit, exclude_unfit_nodes
 from scheduler.model.allocated import component_requests
 from scheduler.model.condition import NO_CONDITION, NODE_PRESSURE, SUSPENDED, Condition, FreezeTotals
 from scheduler.model.evictions import describe_evictions
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 from scheduler.model.job import JobRecord, PendingReason, State
 from scheduler.model.job_warning import WarningCode
 from scheduler.model.layout import task_label
@@ -165,7 +165,7 @@ def explain(
             queue_text = _position(valid_position, waiting, _describe_leader(view)) if names_leader else []
             node_causes = _node_causes(job, diagnosis, view, reserved)
             causes = _home_fault(view) or [*quota_reasons, *unfit, *node_causes, *queue_text]
-        summary = f"{pending} {pluralize('task', pending)} waiting: {'; '.join(causes)}"
+        summary = f"{format_count(pending, 'task')} waiting: {'; '.join(causes)}"
     else:
         summary = _describe_placement(job, view, lambda node: describe_unavailable(job, node, now))
     queued = pending > 0 and job.placeable > 0 and not job.pending_reasons
@@ -214,7 +214,7 @@ def explain_from_ledger(job: Job, home: str) -> Explanation:
     causes = "; ".join([*(reason.text for reason in blocks), f"its home node, {home}, is not responding"])
     nodes = sorted({job.tasks[index].node for index in job.live})
     if job.waiting:
-        summary = f"{job.waiting} {pluralize('task', job.waiting)} waiting: {causes}"
+        summary = f"{format_count(job.waiting, 'task')} waiting: {causes}"
     elif nodes:
         summary = f"all tasks are placed on {', '.join(nodes)}; {causes}"
     else:
@@ -359,7 +359,7 @@ def _describe_components(job: Job, view: ClusterView, reserved: ReservedNodeMap,
             if amount:
                 suffix = "" if name == "cpu" else f" {name}"
                 amounts.append(format_amount(name, amount) + suffix)
-        sizes.append(f"{_format_node_count(count)} with {', '.join(amounts)}")
+        sizes.append(f"{format_count(count, 'node')} with {', '.join(amounts)}")
     lack = "the cluster has too few such nodes" if when_idle else "too few such nodes are free"
     return f"the components need {' and '.join(sizes)}, but {lack}"
 
@@ -526,7 +526,7 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     if own_reasons := self_imposed_reasons(job):
         causes += [reason.text for reason in own_reasons]
     elif diagnosis.fitting >= (job.spec.gang.nodes if job.spec.gang is not None else 1):
-        free = f"capacity is free on {_format_node_count(diagnosis.fitting)} now"
+        free = f"capacity is free on {format_count(diagnosis.fitting, 'node')} now"
         if job.queue_status.position > 0 and not job.queue_status.quota:
             free += ", but it is reserved for jobs ahead in the queue"
         causes.append(free)
@@ -535,7 +535,7 @@ def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
 
 def _describe_needed_nodes(job: Job) -> str:
     gang = job.spec.gang
-    count = _format_node_count(gang.nodes if gang else 1)
+    count = format_count(gang.nodes if gang else 1, "node")
     rule = rule_in(topology_constraints(gang))
     return f"{count} {rule.describe()}" if rule.is_mandatory else count
 
@@ -553,7 +553,7 @@ def _corresponding(job: Job) -> int:
 
 
 def describe_excluded(count: int, constraint: str) -> str:
-    return f"{_format_node_count(count)} excluded: {constraint}"
+    return f"{format_count(count, 'node')} excluded: {constraint}"
 
 
 def describe_quota(quota: str) -> str:
@@ -561,11 +561,7 @@ def describe_quota(quota: str) -> str:
 
 
 def describe_preemption(count: int) -> str:
-    return f"preempting lower-tier tasks on {_format_node_count(count)}"
-
-
-def _format_node_count(count: int) -> str:
-    return f"{count} {pluralize('node', count)}"
+    return f"preempting lower-tier tasks on {format_count(count, 'node')}"
 
 
 def _describe_leader(view: ClusterView) -> str:
@@ -599,4 +595,4 @@ def describe_freezes(totals: FreezeTotals | None) -> str:
     """Describe the number and total duration of a task's freezes, or return "" if there were none."""
     if totals is None:
         return ""
-    return f"suspended {totals.times} {pluralize('time', totals.times)}, for {totals.sum_s:.0f} s in total"
+    return f"suspended {format_count(totals.times, 'time')}, for {totals.sum_s:.0f} s in total"

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from operator import attrgetter
 
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 from scheduler.placement.flexible import LayoutSearch
 from scheduler.placement.node import Node
 from scheduler.settings.job_limits import Violation
@@ -21,7 +21,7 @@ def describe_missing_slots(
     if search.choose(nodes, slots):
         return ""
     counts = search.shape.counts
-    node_range = f"{counts.most_nodes} {pluralize('node', counts.most_nodes)}"
+    node_range = format_count(counts.most_nodes, "node")
     if counts.nodes_min < counts.most_nodes:
         node_range = f"{counts.nodes_min} to {node_range}"
     if search.rule.is_mandatory:

@@ -19,7 +19,7 @@ from scheduler.settings.inherited import with_current_partition
 from scheduler.settings.job_policy import PRIORITY_MAX, JobPolicy
 
 
-def has_choice(policy: JobPolicy, job: Job) -> bool:
+def has_choice(job: Job) -> bool:
     """Return whether a job's next attempt may start in another partition than that of its spec."""
     if not job.spec.queueing.partitions or job.finished or job.task_time_limits or job.has_raised_retry:
         return False
@@ -28,7 +28,7 @@ def has_choice(policy: JobPolicy, job: Job) -> bool:
 
 def other_specs(policy: JobPolicy, job: Job) -> dict[str, JobSpec]:
     """Return the spec that a job would have in each of its other partitions in which it may start now."""
-    if not has_choice(policy, job):
+    if not has_choice(job):
         return {}
     specs = policy.in_other_partitions(job.record.owner, job.spec)
     return {name: spec for name, spec in specs.items() if not is_too_short(job, spec)}
@@ -47,7 +47,7 @@ def move(fx: Effects, policy: JobPolicy, job: Job, spec: JobSpec) -> None:
 def fit_time_limit(policy: JobPolicy, job: Job, spec: JobSpec) -> JobSpec:
     """Return an updated spec in another of the job's partitions, if only that one allows its new time limit."""
     partition = policy.settings.get(Partition, spec.queueing.partition)
-    if partition is None or spec.time_limit_s is None or not has_choice(policy, job):
+    if partition is None or spec.time_limit_s is None or not has_choice(job):
         return spec
     if spec.time_limit_s <= (partition.time_limit_max_s or inf):
         return spec
@@ -62,7 +62,7 @@ def follow_partitions(fx: Effects, policy: JobPolicy, job: Job) -> None:
     spec = with_gpu_request(policy.settings, job.record.owner, with_current_partition(policy.settings, job.spec))
     if spec is not job.spec:
         move(fx, policy, job, replace(spec, priority=max(-PRIORITY_MAX, min(PRIORITY_MAX, spec.priority))))
-    if not has_choice(policy, job) or policy.may_start_in_partition(job.record.owner, job.spec):
+    if not has_choice(job) or policy.may_start_in_partition(job.record.owner, job.spec):
         return
     if specs := other_specs(policy, job):
         move(fx, policy, job, next(iter(specs.values())))

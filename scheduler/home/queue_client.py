@@ -90,7 +90,7 @@ class QueueClient(Component):
             _raised_memory_bytes(job) != job.queue_status.raised_memory_bytes
             or wanted != job.queue_status.wanted
             or (wanted and job.row_sizes is not None and job.placeable_sizes != job.queue_status.sizes)
-            or (wanted and has_choice(self._job_policy, job) != (job.id in self._movable))
+            or (wanted and has_choice(job) != (job.id in self._movable))
         ):
             self._send(job)
 
@@ -345,7 +345,7 @@ class QueueClient(Component):
         if (memory_bytes := _raised_memory_bytes(job)) != job.queue_status.raised_memory_bytes:
             job.queue_status.raised_memory_bytes = memory_bytes
             job.queue_status.resize_version = job.queue_status.version
-        if job.placeable and has_choice(self._job_policy, job):
+        if job.placeable and has_choice(job):
             self._movable.add(job.id)
         else:
             self._movable.discard(job.id)

@@ -22,6 +22,11 @@ def pluralize(noun: str, count: float) -> str:
     return noun if count == 1 else f"{noun}s"
 
 
+def format_count(count: int, noun: str) -> str:
+    """Format a number and a regular noun, such as `1 node` or `2 nodes`."""
+    return f"{count} {pluralize(noun, count)}"
+
+
 def abbreviate_list(names: Sequence[str], count: int) -> str:
     """Join the first `count` names and add the number of omitted names, as in `n1, n2 and 7 more`."""
     more = f" and {len(names) - count} more" if len(names) > count else ""

@@ -16,8 +16,8 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from scheduler.model.gpu_links import closest_gpus
-from scheduler.model.gpus import GPU, MIB, PARTS, Dimension, Extra, Gpu, Role, is_internal, parse_dimension
-from scheduler.model.resources import GPU_MEMORY, GPU_SHARE, Resources
+from scheduler.model.gpus import GPU, PARTS, Dimension, Extra, Gpu, Role, is_internal, parse_dimension
+from scheduler.model.resources import GPU_MEMORY, GPU_SHARE, MIB, Resources
 
 CACHED_MAX = 1 << 15
 UNKNOWN_DISTANCE = 1000

@@ -7,8 +7,8 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from scheduler.model.gpu_packing import Device, describe_gpus, kind_of, needed_mib, needs_of, take, whole_names
-from scheduler.model.gpus import GPU, MIB, Extra, Gpu, Role, is_internal, part_of, without_internal
-from scheduler.model.resources import Resources
+from scheduler.model.gpus import GPU, Extra, Gpu, Role, is_internal, part_of, without_internal
+from scheduler.model.resources import MIB, Resources
 
 
 class GpuChoice(NamedTuple):

@@ -13,10 +13,9 @@ from typing import NamedTuple
 
 import msgspec
 
-from scheduler.model.resources import EXCLUSIVE_CORES, WHOLE_NODE, Resources
+from scheduler.model.resources import EXCLUSIVE_CORES, MIB, WHOLE_NODE, Resources
 
 GPU = "gpu"
-MIB = 1 << 20
 MILLION = 1_000_000
 ANY_USER = ""
 """The sharing group of the parts whose partitions let different users share a GPU."""

@@ -4,12 +4,12 @@ from collections.abc import Iterator, Mapping
 
 import msgspec
 
-_MIB = 1 << 20
-_GIB = 1 << 30
+MIB = 1 << 20
+GIB = 1 << 30
 GPU_MEMORY = "gpu-memory"
 GPU_SHARE = "gpu-share"
 """The dimensions of a shortage on one GPU, in bytes and in thousandths. No vector has them."""
-_WEIGHT_UNITS = {"cpu": 1000, "memory": _GIB}
+_WEIGHT_UNITS = {"cpu": 1000, "memory": GIB}
 
 
 def format_amount(dimension: str, value: int) -> str:
@@ -19,9 +19,9 @@ def format_amount(dimension: str, value: int) -> str:
         return f"{value / 10:g}%"
     if dimension not in ("memory", GPU_MEMORY):
         return str(value)
-    if value >= 10_000 * _GIB:  # Four significant digits would switch to scientific notation.
-        return f"{value / _GIB:.0f}G"
-    return f"{value / _MIB:.0f}M" if value < _GIB else f"{value / _GIB:.4g}G"
+    if value >= 10_000 * GIB:  # Four significant digits would switch to scientific notation.
+        return f"{value / GIB:.0f}G"
+    return f"{value / MIB:.0f}M" if value < GIB else f"{value / GIB:.4g}G"
 
 
 class Resources(msgspec.Struct, frozen=True, gc=False, array_like=True):

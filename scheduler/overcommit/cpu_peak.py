@@ -17,6 +17,7 @@ state is bounded.
 """
 
 from collections.abc import Hashable, Sequence
+from dataclasses import dataclass
 from math import exp, log, sqrt
 from statistics import fmean, pstdev
 from typing import NamedTuple
@@ -76,14 +77,12 @@ class DailyProfile(msgspec.Struct, frozen=True, array_like=True):
     """The worst-case ratio of actual to predicted demand."""
 
 
+@dataclass(slots=True, eq=False)
 class HourlyLoad:
     """The mean busy factor for one hour of the day over the last few days."""
 
-    __slots__ = ("busy", "steps")
-
-    def __init__(self, busy: float = 0.0, steps: int = 0) -> None:
-        self.busy = busy
-        self.steps = steps
+    busy: float = 0.0
+    steps: int = 0
 
     def add(self, busy: float) -> None:
         self.steps += 1

@@ -12,6 +12,7 @@ from statistics import fmean
 import msgspec
 
 from scheduler.model.errors import BadMessage
+from scheduler.model.resources import MIB
 from scheduler.overcommit.cpu_peak import HOURS, DailyProfile, HourlyLoad
 from scheduler.overcommit.memory_peak import GroupPeak, Growth, Peak
 from scheduler.overcommit.node import NodeOvercommit
@@ -23,7 +24,6 @@ DIGEST_RELATIVES_MAX = 32
 DIGEST_STEPS_MIN = 12.0
 """Relatives that were observed for less than an hour are omitted from the digest."""
 PROFILES_MAX = 32
-_MIB = 1 << 20
 
 
 class Relative(msgspec.Struct, frozen=True, array_like=True):
@@ -168,7 +168,7 @@ def encode_digest(node: NodeOvercommit) -> bytes | None:
     for name, level in reversed(levels.items()):
         if level.busy >= DIGEST_STEPS_MIN:
             cpu_milli = round(level.mean * node.cpu.usual_busy * 1000)
-            peak_mib = round(memory[name].peak / _MIB) if name in memory else 0
+            peak_mib = round(memory[name].peak / MIB) if name in memory else 0
             relatives.append(Relative(name, cpu_milli, peak_mib))
     digest = Digest(
         round(day.share * 1000),
@@ -203,7 +203,7 @@ class PeerProfiles:
         """Merge the summary of another node's usage model into the local model `node`."""
         node.cpu.levels.merge_peer_levels({relative.name: relative.cpu_milli / 1000 for relative in digest.relatives})
         node.memory.merge_peer_peaks(
-            {relative.name: relative.memory_mib * _MIB for relative in digest.relatives if relative.memory_mib}
+            {relative.name: relative.memory_mib * MIB for relative in digest.relatives if relative.memory_mib}
         )
         self._profiles.append(
             DailyProfile(

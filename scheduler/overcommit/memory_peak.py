@@ -11,6 +11,7 @@ bytes.
 
 from collections import OrderedDict, deque
 from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from scheduler.overcommit.relatives import PEER_RELATIVES_MAX, RELATIVES_MAX, Relatives, lru_put
@@ -47,16 +48,14 @@ class Peak(NamedTuple):
     request: float
 
 
+@dataclass(slots=True, eq=False)
 class Growth:
     """The peak memory use of one task, now and about an hour ago."""
 
-    __slots__ = ("before", "peak", "request", "steps")
-
-    def __init__(self, peak: float = 0.0, before: float = 0.0, steps: int = 0) -> None:
-        self.peak = peak
-        self.before = before
-        self.steps = steps
-        self.request = 0.0
+    peak: float = 0.0
+    before: float = 0.0
+    steps: int = 0
+    request: float = 0.0
 
     def add(self, used: float, request: float) -> None:
         self.steps += 1
@@ -71,14 +70,12 @@ class Growth:
         return self.peak * HEADROOM + HOURS_AHEAD * max(0.0, self.peak - self.before)
 
 
+@dataclass(slots=True, eq=False)
 class GroupPeak:
     """The highest peak within a group of relatives, and the number of task steps observed."""
 
-    __slots__ = ("peak", "steps")
-
-    def __init__(self, peak: float = 0.0, steps: int = 0) -> None:
-        self.peak = peak
-        self.steps = steps
+    peak: float = 0.0
+    steps: int = 0
 
     def add(self, peak: float, tasks: int) -> None:
         """Record one sampling interval for `tasks` tasks, whose highest memory peak was `peak`."""

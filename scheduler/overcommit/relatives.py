@@ -8,6 +8,7 @@ Memory use is bounded. Only live tasks are tracked, and groups of relatives are 
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable, Mapping
+from dataclasses import dataclass
 from hashlib import blake2b
 
 from scheduler.model.job import JobSpec
@@ -42,14 +43,12 @@ def hash_key(text: str) -> int:
     return int.from_bytes(blake2b(text.encode(errors="replace"), digest_size=4).digest(), "big")
 
 
+@dataclass(slots=True, eq=False)
 class Level:
     """The exponentially weighted ratio of usage to the node's busy factor."""
 
-    __slots__ = ("busy", "used")
-
-    def __init__(self, used: float = 0.0, busy: float = 0.0) -> None:
-        self.used = used
-        self.busy = busy
+    used: float = 0.0
+    busy: float = 0.0
 
     def add(self, used: float, busy: float) -> None:
         self.used = self.used * DECAY + used

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 from scheduler.model.gpu_packing import fits_beside_other_group
 from scheduler.model.gpus import GPU, part_of
 from scheduler.model.job import Constraint
@@ -71,7 +71,7 @@ class DisabledNodes(msgspec.Struct, frozen=True):
             names = f"{', '.join(self.names)} and {self.nodes - len(self.names)} more"
         details = ", ".join(filter(None, (names, self.trouble)))
         reason = "unreachable" if self.why == UNREACHABLE else self.why
-        summary = f"{self.nodes} {pluralize('node', self.nodes)} {reason}"
+        summary = f"{format_count(self.nodes, 'node')} {reason}"
         return f"{summary}: {details}" if details else summary
 
 

@@ -6,7 +6,7 @@ Each plan continues until its search finds no improvement, so a plan for the res
 from collections.abc import Iterable, Sequence
 from functools import partial
 
-from scheduler.model.formatting import abbreviate_list, pluralize
+from scheduler.model.formatting import abbreviate_list, format_count
 from scheduler.model.job_warning import WarningText, as_cost, as_delay
 from scheduler.model.rebalance import Demand, Inventory, Move, MoveCause, RebalancePlan, Room, Unmoved
 from scheduler.model.resources import Resources, format_amount
@@ -45,7 +45,7 @@ def plan_balance(
     stuck += [task for tasks in layout.instances.values() for task in tasks if _better_hosts(layout, task)]
     warnings = [as_cost(f"{host.name} stays overloaded, because no moves can free enough there") for host in overloaded]
     if moves:
-        summary = f"{_count(len(moves), 'move')} can improve the placement."
+        summary = f"{format_count(len(moves), 'move')} can improve the placement."
     else:
         summary = "Nothing to move."
     return RebalancePlan(summary, tuple(moves), _unmoved(layout, stuck), warnings=(*warnings, *_warnings(layout)))
@@ -148,7 +148,7 @@ def plan_packing(inventories: Iterable[Inventory], moves_max: int = MOVES_MAX) -
     stuck = [task for task in remaining if not layout.has_alternative(task) or dependent_of(task)]
     unmoved = _unmoved(layout, stuck) + _one_reason_per_host(layout, remaining, {task.host for task in stuck})
     if moves:
-        summary = f"Empty after {_count(len(moves), 'move')}"
+        summary = f"Empty after {format_count(len(moves), 'move')}"
     else:
         summary = "Nothing to move. Empty hosts"
     summary += f": {', '.join(empty) or 'none'}."
@@ -211,7 +211,7 @@ def _room_plan(layout: Layout, solution: Solution, *, may_wait: bool) -> Rebalan
     for step in solution.steps:
         reason = f"blocks job {job}" if step.source in solution.hosts else DETOUR
         moves.append(_move(step, MoveCause.JOB, reason))
-    summary = f"After {_count(len(moves), 'move')}, job {job} fits on {where}."
+    summary = f"After {format_count(len(moves), 'move')}, job {job} fits on {where}."
     room = Room(job, tuple(names), solution.demand.partition)
     return RebalancePlan(summary, tuple(moves), room=room, warnings=_warnings(layout))
 
@@ -267,7 +267,3 @@ def _warnings(layout: Layout) -> tuple[WarningText, ...]:
 
 def _amounts(amount: Resources) -> str:
     return f"{format_amount('cpu', amount.cpu_milli)} and {format_amount('memory', amount.memory_bytes)}"
-
-
-def _count(count: int, noun: str) -> str:
-    return f"{count} {pluralize(noun, count)}"

@@ -22,7 +22,7 @@ from scheduler.model.events import (
     ScaleService,
     SubmitJob,
 )
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import WarningText, as_advice, as_delay
 from scheduler.model.messages import Draws
@@ -486,7 +486,7 @@ def _state_of(service: Service, instances: tuple[InstanceView, ...]) -> ServiceS
 
 def emit_change_event(fx: Effects, old: Service | None, new: Service, by: str) -> None:
     """Emit an event for a change of the desired version or number of instances."""
-    new_text = f"set to version {new.version} with {new.replicas} {pluralize('instance', new.replicas)}"
+    new_text = f"set to version {new.version} with {format_count(new.replicas, 'instance')}"
     if old is not None:
         old_text = f" (previously version {old.version} with {old.replicas})"
     else:

@@ -426,10 +426,7 @@ class JobPolicy:
 
     def check_time_limit(self, spec: JobSpec) -> None:
         """Raise InvalidSpec if the job's time limit exceeds its partition's maximum."""
-        if spec.queueing.partition:
-            partition = self.settings.get(Partition, spec.queueing.partition)
-        else:
-            partition = None
+        partition = self.settings.get(Partition, spec.queueing.partition)
         if partition is not None:
             _check_time_limit(spec.time_limit_s, spec.queueing.partition, partition)
 
@@ -461,12 +458,8 @@ class JobPolicy:
 
     def tier(self, spec: JobSpec) -> int:
         """Return the job's preemption tier, which is the sum of those of its partition and its QOS."""
-        if spec.queueing.partition:
-            partition = self.settings.get(Partition, spec.queueing.partition)
-        else:
-            partition = None
-        partition_tier = partition.tier if partition is not None else 0
-        return partition_tier + qos_tier(self.settings, spec.queueing.qos)
+        partition = self.settings.get(Partition, spec.queueing.partition) or _NO_PARTITION
+        return partition.tier + qos_tier(self.settings, spec.queueing.qos)
 
     def victims(self, spec: JobSpec) -> tuple[str, ...] | None:
         """Return the QOS whose tasks the job may preempt, or None if the tiers alone decide."""

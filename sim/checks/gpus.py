@@ -2,7 +2,8 @@
 
 from collections.abc import Collection, Iterator, Sequence
 
-from scheduler.model.gpus import GPU, MIB, Gpu
+from scheduler.model.gpus import GPU, Gpu
+from scheduler.model.resources import MIB
 from scheduler.model.task import Allocation
 
 

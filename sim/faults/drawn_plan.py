@@ -11,7 +11,7 @@ import msgspec
 
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.job import ArrayRange, Constraint, JobKind, JobSpec, OnLost, Operator
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.model.settings import Reservation, User
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT
 from scheduler.model.spec.gang import Gang
@@ -25,7 +25,6 @@ from sim.faults.plan import (
     CAPACITIES,
     LICENCE,
     LOSSES,
-    MIB,
     PARTITIONS,
     SHORT,
     UNIX_ZERO_S,

@@ -8,12 +8,11 @@ from dataclasses import replace
 from msgspec.structs import replace as replace_fields
 
 from scheduler.model.gpus import GPU, Gpu, GpuNeed, with_gpu_need
-from scheduler.model.resources import Resources
+from scheduler.model.resources import GIB, Resources
 from sim.faults.plan import SHORT, ClientRequest, Fault, Plan
 
 SHARING = "sharing"
 """The partition that lets users share a GPU."""
-GIB = 1 << 30
 _LARGE = Gpu("", "large", 80 * GIB)
 _SMALL = Gpu("", "small", 16 * GIB)
 _SLICE = Gpu("", "slice", 10 * GIB, is_slice=True)

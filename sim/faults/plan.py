@@ -8,12 +8,11 @@ from dataclasses import dataclass, field, fields
 from scheduler.model.config import SchedulerConfig
 from scheduler.model.gpus import Gpu
 from scheduler.model.job import JobSpec, OnLost
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.queueing import After
 from sim.network import Link
 
-MIB = 1 << 20
 LICENCE = "tool"
 LICENCES = 3
 PARTITIONS = {"high": 10, "higher": 20}

@@ -34,7 +34,7 @@ from scheduler.model.config import PLACEMENT_POLICIES, SchedulerConfig
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.gpu_packing import idle_gpus
 from scheduler.model.gpus import without_internal
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.settings.job_policy import NODE
 from scheduler.text_encoding import describe_field_error, parse_toml
 from sim.errors import BadTrace, BadValue
@@ -50,7 +50,6 @@ USABLE_STATES = ("alive", "asleep", "starting")
 TYPES_MAX = 1000
 CORES_MAX = 4096
 """The largest plausible number of cores on one node."""
-MIB = 1 << 20
 GPU_BYTES_MIN = 256 * MIB
 NAME_HINT = "use up to 63 ASCII letters, digits, '.', '_' or '-', starting with a letter or digit"
 _CPU = re.compile(r"(\d+(?:\.\d+)?)(m?)")

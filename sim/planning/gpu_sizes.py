@@ -5,7 +5,8 @@ from math import ceil
 
 from msgspec.structs import replace
 
-from sim.planning.cluster import GPU_BYTES_MIN, MIB, Cluster, NodeType
+from scheduler.model.resources import MIB
+from sim.planning.cluster import GPU_BYTES_MIN, Cluster, NodeType
 from sim.planning.scenario import Scenario, partition_members
 from sim.replay.workload import SLICE, Details
 

@@ -2,7 +2,8 @@
 
 from collections.abc import Sequence
 
-from sim.planning.cluster import MIB, NodeType
+from scheduler.model.resources import MIB
+from sim.planning.cluster import NodeType
 from sim.traces.batch_trace import BatchTrace
 
 

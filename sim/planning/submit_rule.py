@@ -3,11 +3,11 @@
 from functools import cache
 from math import ceil
 
+from scheduler.model.resources import MIB
 from scheduler.model.settings import Partition
 from scheduler.model.spec.queueing import ALL_NODES
 from scheduler.settings.submit_rule import Submission, SubmitRule, apply_rule
 from sim.planning.scenario import Scenario
-from sim.replay.job_shapes import MIB
 from sim.replay.jobs import AGENTS
 from sim.replay.workload import UNMEASURED, Details, Workload
 from sim.text_files import Findings

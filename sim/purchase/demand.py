@@ -4,11 +4,11 @@ from collections.abc import Iterator, Sequence
 from math import ceil
 from statistics import median
 
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from sim.errors import BadValue
 from sim.planning.loads import CPU, GPUS, MEMORY, Load
 from sim.planning.scenario import Scenario
-from sim.replay.job_shapes import GPU, MIB
+from sim.replay.job_shapes import GPU
 from sim.replay.workload import DAY_S, Job, Workload
 from sim.traces.batch_trace import NOT_STARTED, BatchTrace
 

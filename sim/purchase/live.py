@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from scheduler.home.history import EndedTask
 from scheduler.model.job import JobKind, State
 from scheduler.model.report import Report
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.model.task import TaskRecord
 from scheduler.placement.fit import fits
 from scheduler.settings.inherited import without_inherited
@@ -19,7 +19,7 @@ from sim.planning.cluster import Cluster, to_cluster
 from sim.planning.live_snapshot import Live, pending_tasks
 from sim.planning.scenario import Replica, Scenario, Settings
 from sim.planning.what_if import Changes, Moved, added_nodes
-from sim.replay.job_shapes import GPU, MIB
+from sim.replay.job_shapes import GPU
 from sim.replay.workload import DAY_S, Details
 from sim.text_files import Findings
 from sim.traces.batch_trace import GAVE_UP_S, Unserved

@@ -8,11 +8,11 @@ from scheduler.model.gpus import Gpu, GpuNeed, with_gpu_need
 from scheduler.model.job import Constraint, Operator
 from scheduler.model.job_id import make_job_id
 from scheduler.model.report import Report
-from scheduler.model.resources import NOTHING, WHOLE, Resources
+from scheduler.model.resources import MIB, NOTHING, WHOLE, Resources
 from scheduler.placement.cluster_view import ClusterView
 from scheduler.placement.node import Membership
 from scheduler.placement.score import policy_of
-from sim.replay.job_shapes import GPU, MIB
+from sim.replay.job_shapes import GPU
 from sim.replay.nodes import WHOLE_MILLI, Demand, Node, NodeSpec, Placement
 
 MODEL_LABEL = "model"

@@ -28,6 +28,7 @@ EASY does little work per event because of three invariants. Tests verify them a
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from heapq import heappop, heappush
 from math import inf
 from typing import NamedTuple, Protocol
@@ -245,13 +246,11 @@ class Easy(Fcfs):
         return job.estimate_s if self._shortest_first else 0
 
 
+@dataclass(slots=True, eq=False)
 class _PlannedJob:
-    __slots__ = ("estimate_s", "need", "start_s")
-
-    def __init__(self, need: int, estimate_s: float, start_s: float) -> None:
-        self.need = need
-        self.estimate_s = estimate_s
-        self.start_s = start_s
+    need: int
+    estimate_s: float
+    start_s: float
 
 
 class Conservative:

@@ -17,7 +17,7 @@ from scheduler.model.gpus import GPU as GPU
 from scheduler.model.gpus import NO_NEED, Extra, Gpu, GpuNeed, with_gpu_need
 from scheduler.model.job import JobSpec, OnLost
 from scheduler.model.layout import choose_layout
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.model.settings import DEFAULT_QOS, Account, Licence, Partition, Qos
 from scheduler.model.spec.gang import Gang, GangAmount
 from scheduler.model.spec.queueing import Queueing
@@ -26,11 +26,10 @@ from scheduler.settings.store import ClusterSettings
 from sim.replay.nodes import WHOLE_MILLI
 from sim.replay.workload import Details
 
-MIB = 1 << 20
-"""If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
 UNKNOWN_GPU_BYTES = 1000 * MIB
 """The placeholder for the size of a GPU, on which fractions of it are exact."""
 _SMALLEST = Resources(1000, MIB)
+"""If node memory is unknown, nodes and jobs get one MiB per processor, so that memory never affects placement."""
 _NO_PARTITION = Partition()
 
 

@@ -16,6 +16,7 @@ seed always produces the same run.
 """
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from heapq import heapify, heappop, heappush
 from itertools import count
@@ -172,33 +173,22 @@ def check_ratios(ratios: Ratios) -> Ratios:
     return ratios
 
 
+@dataclass(slots=True, eq=False)
 class _Task:
     """A task's placement, current usage and upcoming usage steps."""
 
-    __slots__ = (
-        "begun_s",
-        "cpu",
-        "demand",
-        "kills",
-        "leave_s",
-        "memory",
-        "next",
-        "number",
-        "placement",
-        "starts",
-        "steps",
-        "stopped_s",
-    )
-
-    def __init__(self, number: int, demand: Demand, leave_s: float) -> None:
-        self.number = number
-        self.demand = demand
-        self.leave_s = leave_s
-        self.placement: Placement | None = None
-        self.cpu = self.memory = self.begun_s = self.stopped_s = 0.0
-        self.steps: Iterator[Step] = iter(())
-        self.next: Step | None = None
-        self.starts = self.kills = 0
+    number: int
+    demand: Demand
+    leave_s: float
+    placement: Placement | None = None
+    cpu: float = 0.0
+    memory: float = 0.0
+    begun_s: float = 0.0
+    stopped_s: float = 0.0
+    steps: Iterator[Step] = field(default_factory=lambda: iter(()))
+    next: Step | None = None
+    starts: int = 0
+    kills: int = 0
 
 
 # The indexes into `_Meter.values` and `_Meter.areas`.

@@ -15,7 +15,7 @@ from collections.abc import Mapping, Sequence
 from math import sqrt
 from typing import NamedTuple, Protocol
 
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.overcommit.cpu_peak import STEPS_PER_HOUR
 from scheduler.overcommit.history import PeerProfiles, decode_digest, encode_digest
 from scheduler.overcommit.node import Claim, NodeOvercommit, OvercommitPolicy, Use
@@ -28,7 +28,6 @@ STEP_S = 300.0
 HISTORY_STEPS = 24
 """The number of steps of usage history to keep (two hours)."""
 HISTORY_STEPS_MIN = 6
-MIB = 1 << 20
 AUTO = "auto"
 MEMORY_PERMILLE_MAX = 10_000
 EXPECTED = (

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 from scheduler.executor.cpu_guard import EVICT_AFTER
 from scheduler.executor.headroom import PEAK_SETTLE_S, SETTLE_S
 from scheduler.model.messages import PendingJob
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.overcommit.node import Claim
 from scheduler.overcommit.relatives import relatives_of
 from scheduler.overcommit.relief import EvictionCandidate, choose_victim, is_evictable
@@ -26,7 +26,7 @@ from scheduler.settings.store import ClusterSettings
 from sim.replay.agents_queue import NO_JOBS, AgentsQueue
 from sim.replay.contention import Member, SharedNode, gpu_speed, overcommits, overcommits_memory
 from sim.replay.job_resolver import Rules
-from sim.replay.job_shapes import MIB, Host, JobShapes
+from sim.replay.job_shapes import Host, JobShapes
 from sim.replay.overcommit_rules import UsageGossip
 from sim.replay.workload import UNMEASURED, Details, PartialUsage, Workload
 

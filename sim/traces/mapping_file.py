@@ -39,6 +39,7 @@ from typing import Annotated, Literal
 
 import msgspec
 
+from scheduler.model.resources import MIB
 from scheduler.text_encoding import BadText, describe_field_error, parse_toml
 from sim.errors import BadTrace
 from sim.text_files import read_text
@@ -46,7 +47,6 @@ from sim.text_files import read_text
 # The first unit in each table is the default.
 TIMES = {"s": 1.0, "us": 1e-6, "ms": 1e-3, "min": 60.0, "h": 3600.0, "d": 86_400.0, "date": 0.0}
 CPUS = {"cores": 1000.0, "millicores": 1.0, "percent": 10.0}
-MIB = 1 << 20
 PERCENT = "percent"
 MEMORIES = {"bytes": 1 / MIB, "KiB": 1 / 1024, "MiB": 1.0, "GiB": 1024.0, "TiB": 1048576.0,
             "MB": 1e6 / MIB, "GB": 1e9 / MIB, PERCENT: 10.24}  # fmt: skip

@@ -186,7 +186,6 @@ def _exit_code(record: AccountingRecord) -> str:
 
 
 def _step(line: JobRow, step_report: StepDocument) -> AccountingRecord:
-    """Return the record for one step."""
     code = step_report["code"]
     end_unix_s = step_report["ended_unix_s"] or line.end_unix_s
     if line.end_unix_s and not step_report["ended_unix_s"]:  # It was killed with the job's container.

@@ -57,10 +57,14 @@ def summarize_usage(tasks: Sequence[Mapping[str, Any]]) -> JobUsage | None:
         peak_bytes=max(attempt["memory_peak_bytes"] for attempt in attempts),
         longest_s=max(run_times_s),
         has_success=any(task["state"] == "succeeded" for task in tasks),
-        gpu=combine_measured(from_document(attempt.get("gpu")) for attempt in attempts)
-        if any(attempt.get("gpu") for attempt in attempts)  # Commands import msgspec only for jobs with GPUs.
-        else None,
+        gpu=gpu_usage_of(*attempts),
     )
+
+
+def gpu_usage_of(*documents: Mapping[str, Any]) -> GpuUsage | None:
+    """Return the combined GPU usage in results or summaries. Commands import msgspec only if there is any."""
+    usages = [from_document(document["gpu"]) for document in documents if document.get("gpu")]
+    return combine_measured(usages) if usages else None
 
 
 def advice(request: Mapping[str, Any], usage: JobUsage) -> list[str]:
@@ -106,9 +110,10 @@ def gpu_advice(usage: GpuUsage, gpus: int, part_bytes: int) -> list[str]:
     return []
 
 
-def describe_gpus(usage: GpuUsage | None, *, with_energy: bool = True) -> str:
+def format_gpu_usage(usage: GpuUsage | None, *, with_energy: bool = True) -> str:
     """Return the known values, such as "85% busy, peak 12G, 250.0 Wh"."""
-    usage = usage or GpuUsage(0)
+    if usage is None:
+        return ""
     facts = (
         None if usage.utilization is None else f"{usage.utilization:.0%} busy",
         None if usage.memory_peak_bytes is None else f"peak {format_size(usage.memory_peak_bytes)}",

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Mapping
 from html import escape
 from typing import Any
 
-from node.agent.notify.advice import advice, describe_gpus, summarize_usage
+from node.agent.notify.advice import advice, format_gpu_usage, summarize_usage
 from node.base.plain_text import printable
 from scheduler.model.formatting import abbreviate_list, format_duration, format_elapsed, format_size
 from scheduler.model.spec.notify import Occasion
@@ -70,7 +70,7 @@ def lines(job: Mapping[str, Any]) -> list[str]:
         run_time, cpu_time = map(format_duration, (usage.longest_s, usage.cpu_s))
         memory = f" and {format_size(usage.peak_bytes)} of memory" if usage.peak_bytes else ""
         texts.append(f"ran {run_time}, used {cpu_time} of CPU{memory}")
-        if gpus := describe_gpus(usage.gpu):
+        if gpus := format_gpu_usage(usage.gpu):
             texts.append(f"GPUs: {gpus}")
         texts += advice(_listed_request(job), usage)
     failed_task = next((task for task in job.get("listed", ()) if task["state"] in ("failed", "lost")), None)

@@ -13,13 +13,13 @@ from scheduler.model.config import SchedulerConfig
 from scheduler.model.events import MemberUp, SubmitJob
 from scheduler.model.gossip import to_gossip_event
 from scheduler.model.job import ArrayRange, JobSpec
-from scheduler.model.resources import Resources
+from scheduler.model.resources import MIB, Resources
 from scheduler.model.task_range import RANGES, RANGES_FOR_ALL
 from sim.checks.guarantees import Violation
 from sim.faults.host import Host
 from sim.faults.interfaces import WorldView
 from sim.faults.members import Members
-from sim.faults.plan import MIB, FaultKinds, Plan
+from sim.faults.plan import FaultKinds, Plan
 from sim.faults.world import World
 from sim.network import Link
 from tests.sim.models.cpu_budget import BudgetedHost, Processor
