@@ -187,7 +187,7 @@ export function job(context, id) {
     context.redraw();
     if (revealsOutput) document.getElementById('task-output').scrollIntoView();
     revealsOutput = false;
-    forecast = data.counts.pending > 0 ? { jobs: [], ...await loadForecast(context.api, [waiting.id], signal), id: waiting.id } : null;
+    forecast = data.counts.pending > 0 ? await loadForecast(context.api, [waiting.id], signal) : null;
     usage = await loadUsage(context.api, { ...data, id: run }, read, signal);
     if (count('all') > 1 && (data.state !== before?.state || Date.now() - summaryMs > SUMMARY_REFRESH_MS)) {
       if (data.asked.array && count(FAILED_STATES) !== (failures?.count ?? 0)) failures = await optional(`${path}/failures?${reruns()}`, signal);

@@ -12,7 +12,7 @@ const POSITION = /; position \d+ of \d+ in the queue of leader [^;]*/;
 export function explanationCard(job, why, forecast) {
   if (!why || (isFinal(job.state) && job.last_failure)) return null;
   const summary = why.place ? why.summary.replace(POSITION, '') : why.summary;
-  const start = expectedStart(forecast, forecast?.id, why.start_in_s);
+  const start = expectedStart(forecast, forecast?.jobs[0]?.job, why.start_in_s);
   const placed = why.tasks.filter((task) => task.reason).slice(0, 20);
   return h('section', { class: `card${why.unschedulable ? ' critical' : ''}`, 'aria-label': 'Explanation' },
     why.pending_tasks > 0 && h('h2', {}, 'Why is this pending?'),
