@@ -32,9 +32,8 @@ class Separation:
         """Return the owners whose services or local tasks have networks or are isolated."""
         if self._owners is None:
             self._owners = {task.owner for task in self._machine.allocations() if is_restricted(task.spec)}
-            for service in self._machine.service_definitions():
-                if any(is_restricted(version.spec) for version in service.versions):
-                    self._owners.add(service.owner)
+            services = self._machine.service_definitions()
+            self._owners |= {each.owner for each in services for stored in each.versions if is_restricted(stored.spec)}
         return self._owners
 
     def update(self) -> None:

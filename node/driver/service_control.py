@@ -16,7 +16,6 @@ from node.driver.home_service import HomeService
 from node.images.tag_lookup import TagLookup
 from node.network.listening_ports import listening_ports
 from node.volumes.implied import image_change_risks
-from scheduler.model.errors import UnknownService
 from scheduler.model.events import DeployService
 from scheduler.model.job import JobSpec
 from scheduler.model.job_warning import as_advice
@@ -168,9 +167,8 @@ class ServiceControl:
 
     def spec_of(self, key: str) -> JobSpec | None:
         """Return a service's current or most recent specification, or None if the service does not exist."""
-        try:
-            service = self.show(key).service
-        except UnknownService:
+        service = self.machine.service_definition(key)
+        if service is None:
             return None
         return service.spec_of(service.version) or service.versions[-1].spec
 

@@ -35,6 +35,7 @@ class WorkloadQueries:
         self.service_to_deploy = parts.service_requests.name_to_deploy
         self.refused_services = parts.service_requests.refused
         self.service_growth = parts.service_requests.growth
+        self.service_definition = parts.services.definitions.get
         self.service_definitions = parts.services.definitions.all
         self.service_keeper = parts.services.definitions.controller_of
         self.can_control_services = parts.services.definitions.can_control
@@ -68,8 +69,9 @@ class WorkloadQueries:
         services = self._parts.services
         return [
             instance
-            for service in services.definitions.all()
-            for node, instance in services.table.of_service(service.key)
+            for key in services.table.services()
+            if (service := services.definitions.get(key)) is not None
+            for node, instance in services.table.of_service(key)
             if instance.is_healthy and not services.table.is_stranded(node, instance, service.version)
         ]
 
@@ -96,8 +98,9 @@ class WorkloadQueries:
         The keys are ordered from the oldest service to the newest, so that all nodes resolve collisions in the same
         way.
         """
-        services = sorted(self._parts.services.definitions.all(), key=lambda service: (service.born, service.key))
-        return {service.key: service.address_step for service in services}
+        entries = self._parts.services.definitions.map.entries()
+        steps = [(entry.value.born, entry.name, entry.value.address_step) for entry in entries if entry.value]
+        return {key: step for _, key, step in sorted(steps)}
 
     def proven_volume_names(self, key: str) -> set[str]:
         """Return the names of the volumes that a service's latest healthy version mounts, if there is one."""

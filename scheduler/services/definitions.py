@@ -102,8 +102,7 @@ class Definitions[V: Definition](ObjectTable[Any]):
 
     def all(self, owner: str = "") -> list[V]:
         """Return the definitions of `owner`, or of all users if `owner` is empty."""
-        values = (entry.value for entry in self.map.entries() if entry.value is not None)
-        return [value for value in values if owner in ("", value.owner)]
+        return [entry.value for entry in self.map.entries() if entry.value and owner in ("", entry.value.owner)]
 
     def peers(self) -> list[str]:
         """Return the other live nodes."""
@@ -180,7 +179,7 @@ class Definitions[V: Definition](ObjectTable[Any]):
             self.schedule_failover(fx, value)
 
     def _check_quota(self, owner: str) -> None:
-        owners = Counter(definition.owner for definition in self.all())
+        owners = Counter([definition.owner for definition in self.all()])
         owned = owners[owner]
         total = owners.total()
         limit = self._kind.count_max

@@ -350,7 +350,7 @@ class ServiceRequests(Component):
 
     def _check_ports(self, key: str, event: DeployService) -> None:
         requested_ports = {(port.protocol, port.host_port) for port in event.spec.networking.publish}
-        for service in self._definitions.all():
+        for service in self._definitions.all() if requested_ports else ():
             if service.key == key:
                 continue
             for version in service.versions:

@@ -96,7 +96,7 @@ def _check_existing_files(context: RequestContext, owner: str, name: str) -> Non
 
 def _check_shared_volumes(context: RequestContext, owner: str, name: str) -> None:
     """Check the risk that a container starts to write to the volume of another, as a clone does."""
-    services = [view.service for view in context.services.services.all_of(owner)]
+    services = context.services.services.machine.service_definitions(owner)
     for service in services:
         if service.name == name and not service.replicas:
             started = msgspec.structs.replace(service, replicas=1)

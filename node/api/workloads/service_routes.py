@@ -383,7 +383,7 @@ async def roll_back(context: RequestContext, body: RollBackBody = _TO_PREVIOUS_V
         if target is not None:
             await context.services.jobs.limits.check_services((key, admitted, new.replicas))
             if not context.flag("shared"):
-                others = (other.service for other in context.services.services.all_of(old.owner))
+                others = context.services.services.machine.service_definitions(old.owner)
                 context.check_risks(*shared_volume_risks(old, new, others))
             if admitted != target:  # The policy has lowered a value, and stored versions do not change.
                 return await _redeploy(
@@ -500,7 +500,7 @@ def _lock(context: RequestContext, key: str) -> trio.Lock:
 
 def _deployment(context: RequestContext, key: str, spec: JobSpec, replicas: int | None) -> Change:
     services = context.services.services
-    service = services.show(key).service if services.spec_of(key) is not None else None
+    service = services.machine.service_definition(key)
     return service_change(service, spec, replicas_after_deployment(service, spec, replicas), Source.DEFINITION)
 
 
@@ -554,14 +554,14 @@ async def _with_consent(
         for volume in sorted(volume_names):
             lock = context.services.merge_locks.setdefault(f"volume {owner}/{volume}", trio.Lock())
             await locks.enter_async_context(lock)
-        old = services.show(key).service if services.spec_of(key) is not None else None
+        old = services.machine.service_definition(key)
         try:
             view = await change(context.flag("shared"))
         except RiskRefused as error:
             context.check_risks(*error.risks)
             return await change(True)
     if mounts and not context.flag("shared"):
-        risks = shared_volume_risks(old, view.service, (other.service for other in services.all_of(owner)))
+        risks = shared_volume_risks(old, view.service, services.machine.service_definitions(owner))
         context.warnings += [as_cost(risk.danger, risk.code) for risk in risks]
     return view
 

@@ -43,6 +43,7 @@ AddressRoutes = dict[str, AddressRoute]
 class ServiceAddresses:
     def __init__(self, pool: IPv4Network | IPv6Network) -> None:
         self._pool = pool
+        self._steps: list[tuple[str, int]] = []
         self._known: dict[str, str] = {}
         self._taken: set[str] = set()
         self.displaced: dict[str, int] = {}
@@ -53,10 +54,13 @@ class ServiceAddresses:
 
         Each service has its own sequence of candidate addresses, and gets the first free one from its step on.
         """
-        self._known = {}
-        self._taken = set()
-        self.displaced = {}
-        for key, stored_step in steps.items():
+        earlier, self._steps = self._steps, list(steps.items())
+        if self._steps[: len(earlier)] != earlier:  # Newer services do not affect the addresses of older ones.
+            earlier = []
+            self._known = {}
+            self._taken = set()
+            self.displaced = {}
+        for key, stored_step in self._steps[len(earlier) :]:
             step, address = self._first_free(key, stored_step)
             self._known[key] = address
             self._taken.add(address)
