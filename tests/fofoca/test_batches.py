@@ -399,12 +399,8 @@ def test_each_large_value_of_short_calls_has_its_own_file_and_each_call_of_a_gro
     assert len(list(tmp_path.glob(f"{layout.RESULT}.[0-9]*"))) == 2
 
 
-def test_call_may_delete_the_files_of_its_batch(tmp_path: Path) -> None:
-    def call(number: int) -> int:
-        shutil.rmtree(".fofoca", ignore_errors=True)
-        return number
-
-    assert values_of(tmp_path, call, [(0,), (1,)]) == [0, 1]
+def test_call_may_delete_the_directory_of_its_batch(tmp_path: Path) -> None:
+    assert values_of(tmp_path / "task", shutil.rmtree, [(tmp_path / "task",)]) == [None]
 
 
 def test_partial_journal_entry_of_a_killed_call_does_not_hide_the_later_results(tmp_path: Path) -> None:

@@ -59,6 +59,13 @@ def test_map_does_not_retain_a_value_that_it_has_yielded():
     assert reference() is None
 
 
+def test_map_does_not_retain_the_pickle_of_a_small_value():
+    content = Content(data := Payload())
+    results, reference = results_of(Outcome([1], content=content)), weakref.ref(data)
+    del content, data
+    assert (reference(), list(results)) == (None, [1])
+
+
 def test_failed_future_is_freed_without_the_collector(without_collector):
     future = finished(Outcome([], KeyError()))
     with pytest.raises(KeyError):

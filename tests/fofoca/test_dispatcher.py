@@ -1,6 +1,7 @@
 """How `Executor.submit` assigns calls to jobs, in virtual time, and how the worker limits a shared job."""
 
 import concurrent.futures
+import gc
 import linecache
 import os
 import pickle
@@ -11,6 +12,7 @@ import sys
 import threading
 import time
 import warnings
+import weakref
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
@@ -340,3 +342,15 @@ def test_call_of_a_shared_job_is_unaffected_by_the_directory_and_the_warnings_of
         process.communicate()
     outcomes, _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert [(outcome.values, len(outcome.events.warnings)) for outcome in outcomes] == [([str(tmp_path)], 1)] * 2
+
+
+def test_failed_call_frees_its_arguments_without_the_collector(tmp_path: Path) -> None:
+    def fail(argument: set[int]) -> None:
+        gc.disable()
+        sys.argument = weakref.ref(argument)
+        raise KeyError
+
+    with start_worker(tmp_path, [(fail, {1}), (lambda: sys.argument() is None,)], 3600) as process:
+        process.communicate()
+    (_, outcome), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
+    assert outcome.values == [True]

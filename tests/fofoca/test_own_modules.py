@@ -550,3 +550,35 @@ def call(): return RATE, len(LIMITS)
     task = project.submit(script["call"])
     (task / layout.INITIALIZER).write_bytes(initializer)
     assert project.result(task) == (1, 2)
+
+
+def test_import_may_draw_from_a_generator_that_another_import_has_seeded(project):
+    project.write("own/__init__.py", "import random\nrng = random.Random(1)\ndef call():\n import own.part")
+    project.write("own/part.py", "from own import rng\nTABLE = [rng.random()]")
+    assert project.run(importlib.import_module("own").call) is None
+
+
+def test_module_that_autoreload_has_patched_is_sent_as_its_current_text(project, monkeypatch):
+    monkeypatch.setitem(sys.modules, "IPython.extensions.autoreload", ModuleType("autoreload"))
+    project.write("own.py", "SIZE = int('1')")
+    importlib.import_module("own")
+    project.code()
+    project.write("own.py", "SIZE = int('2')")
+    assert sent_text(project) == "SIZE = int('2')"
+
+
+def test_module_of_a_loader_that_transforms_its_code_is_sent_as_its_file_and_without_state(project):
+    project.write("own.py", source := "import threading\nLOCK = threading.Lock()\ndef value(): return 1")
+    own = importlib.import_module("own")
+    own.__loader__ = own.__spec__.loader = object()
+    exec("def value(): return 2", vars(own))
+    assert sent_text(project) == source
+    assert not pickle.loads(project.code().files[layout.MODULE_STATE])
+
+
+def test_later_change_of_a_variable_does_not_reach_a_call_that_is_being_pickled(project, own):
+    project.code()
+    earlier = project.changes.changes
+    own.RATE = 2
+    project.code()
+    assert (earlier, project.changes.changes.keys()) == ({}, {"own"})

@@ -1,6 +1,7 @@
 """The client finds the generators that calls share, and the arrays whose writes would be lost."""
 
 import mmap
+import pickle
 import random
 import sys
 from types import SimpleNamespace
@@ -9,7 +10,7 @@ import pytest
 
 from fofoca.functions import pickling
 from fofoca.functions.shared_generators import mark_map_sent, mark_sent
-from fofoca.functions.worker import loading
+from fofoca.functions.worker import layout, loading
 
 
 def generators_in(value):
@@ -53,3 +54,19 @@ def test_shuffle_in_a_directory_that_the_task_lacks_is_refused(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(RuntimeError, match="would lose rows"):
         loading._check_shuffle(str(tmp_path / "file/shuffle"), "own")
+
+
+def test_worker_unloads_the_stored_value_that_it_has_not_used_for_longest(tmp_path, monkeypatch):
+    monkeypatch.setattr(loading, "path_of", lambda name: tmp_path / name.rpartition("/")[2])
+    monkeypatch.setenv(layout.CACHE_BYTES, "1500")
+    stored = loading._StoredValues()
+    for name in ("often", "once", "often", "new"):
+        (tmp_path / name).write_bytes(pickle.dumps(bytes(1000)))
+        stored.in_use.clear()
+        stored.get(name)
+    assert stored.values.keys() == {"often", "new"}
+
+
+def test_cached_function_of_a_script_is_sent_with_its_code():
+    exec("import functools\n@functools.cache\ndef double(n): return 2 * n", script := {"__name__": "script"})
+    assert loading.loads(pickling.dumps(script["double"]), [])(2) == 4

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from fofoca.errors import JobFailed, ResultLost
+from fofoca.errors import JobFailed, OutOfMemory, ResultLost
 from fofoca.functions.machine.graph import DEPTH_MAX, Graph
 from fofoca.functions.machine.model import Call, Content, Deliver, Outcome, Preserve, Source, Warn, Work
 from fofoca.functions.machine.warm_queue import ATTEMPTS_MAX, WarmQueue
@@ -147,3 +147,17 @@ def test_call_that_can_free_a_large_input_precedes_an_earlier_one():
     queue.next_step(worker, 0.0)
     finish(queue, worker)
     assert queue.next_step(worker, 0.0) is consumer
+
+
+def test_call_that_runs_out_of_memory_fails_only_on_a_worker_without_earlier_calls():
+    queue = WarmQueue(Graph(), None, 60.0)
+    _, call = (add(queue, workers_max=1) for _ in range(2))
+    (worker,) = queue.workers
+    queue.next_step(worker, 0.0)
+    finish(queue, worker)
+    for has_failed in (False, True):
+        (worker,) = queue.workers
+        worker.job = SimpleNamespace(id=1)
+        assert queue.next_step(worker, 0.0) is call
+        queue.lost(worker, OutOfMemory(1, "failed", ""))
+        assert call.value.has_failed == has_failed

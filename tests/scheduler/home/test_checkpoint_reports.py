@@ -2,27 +2,33 @@
 
 from msgspec.structs import replace
 
+from scheduler.home.checkpoints import checkpoints_of
+from scheduler.home.jobs import Job
 from scheduler.model.actions import RemoveArchives
 from scheduler.model.checkpoint import Checkpoint, CheckpointReport
 from scheduler.model.codec import encode
 from scheduler.model.condition import Condition
 from scheduler.model.events import MessagesReceived
+from scheduler.model.job import Constraint, JobRecord, JobSpec, Operator, State
 from scheduler.model.messages import ConditionChanged
 from scheduler.model.spec.files import Files
 from scheduler.model.spec.gang import Gang
-from scheduler.model.task import AllocationId
+from scheduler.model.task import AllocationId, PreviousAttempt, Result, TaskRecord
 from tests.scheduler.cluster import SPEC, Cluster
+
+GANG = replace(SPEC, gang=Gang(nodes=2))
 
 
 class TrainingJob:
-    """A running gang of two ranks. The test supplies the reports of their nodes."""
+    """A running job, by default a gang of two ranks. The test supplies the reports of its nodes."""
 
-    def __init__(self) -> None:
-        self.cluster = Cluster(nodes=2, run_mean_s=1e6, labels=[("files", "transfers,checkpoints,resume")])
+    def __init__(self, spec: JobSpec = GANG) -> None:
+        self.cluster = Cluster(run_mean_s=1e6, labels=[("files", "transfers,checkpoints,resume")])
         files = Files(artifacts=("model",), checkpoint_interval_s=20.0)
-        self.id = self.cluster.submit("n1", replace(SPEC, gang=Gang(nodes=2), files=files))
+        self.id = self.cluster.submit("n1", replace(spec, files=files))
         self.cluster.run(3)
         self.home = self.cluster.agent("n1")
+        self.nodes = [task.node for task in self.home.job(self.id).tasks]
         self.deleted: set[str] = set()
 
     def report(self, rank: int, save: int, *, lasts_s: float = 10.0, **fields: object) -> None:
@@ -30,7 +36,7 @@ class TrainingJob:
         report = CheckpointReport(Checkpoint(f"{rank}:{save}", 1, 20.0 * save), 20.0 * save, 20.0 * save + lasts_s)
         condition = Condition(checkpoint=replace(report, **{"number": save, **fields}))
         (message,) = encode([ConditionChanged(AllocationId(self.id, rank, 1), condition)], 1 << 20)
-        event = MessagesReceived(self.home.job(self.id).tasks[rank].node, message)
+        event = MessagesReceived(self.nodes[rank], message)
         for action in self.home.handle(self.cluster.world.kernel.now, event).actions:
             if isinstance(action, RemoveArchives):
                 self.deleted.update(action.digests)
@@ -67,3 +73,19 @@ def test_small_write_of_a_rank_counts_as_a_log_only_once_the_rank_is_two_saves_b
     job.report(1, 1, lasts_s=60, is_minor=True)
     job.report(0, 3)
     assert job.checkpoints() == ["0:3", None]
+
+
+def test_checkpoint_of_a_lost_attempt_that_may_continue_is_not_deleted() -> None:
+    job = TrainingJob(replace(SPEC, constraints=(Constraint("node", Operator.IN, ("n2",)),)))
+    job.cluster.world.hosts["n2"].lose_power()
+    job.cluster.run(120)
+    assert job.home.job(job.id).tasks[0].state is State.PENDING
+    job.report(0, 1)
+    assert not job.deleted
+
+
+def test_task_that_an_earlier_release_has_stored_resumes_from_its_last_artifacts() -> None:
+    job = Job(JobRecord(1001, "user", replace(SPEC, files=Files(artifacts=("model",), resume=True)), 0.0), 0.0)
+    attempt = PreviousAttempt(1, "n2", result=Result(exit_code=1, artifacts="saved"))
+    job.put(0, TaskRecord(State.PENDING, 1, previous=(attempt,)))
+    assert checkpoints_of(job, [0]) == ((0, "saved"),)

@@ -515,3 +515,25 @@ def test_attempt_that_resumes_lacks_the_paths_that_earlier_ones_deleted(shell: S
     names = (str(path.relative_to(directory)) for path in directory.rglob("*"))
     assert sorted(name for name in names if not name.startswith(".")) == ["1", "2", "inbox", "inbox/3"]
     assert "-old: old/file, inbox/2, inbox/1" in receive(shell, job)
+
+
+@with_shell
+def test_upload_below_a_link_gets_a_real_directory(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / "real").mkdir()
+    (shell.home / "real/data").write_text("1")
+    (shell.home / "link").symlink_to("real")
+    _, directory = start(shell, "--upload link/data")
+    assert ((directory / "link").is_symlink(), (directory / "link/data").read_text()) == (False, "1")
+
+
+@with_shell
+def test_directory_keeps_its_mode_and_time_if_a_later_archive_replaces_one_of_its_files(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    (shell.home / "data").mkdir(mode=0o700)
+    (shell.home / "data/same").write_text("1")
+    for text in ("1", "22"):
+        (shell.home / "data/edited").write_text(text)
+        os.utime(shell.home / "data", (1000, 1000))
+        status = (start(shell)[1] / "data").stat()
+        assert (status.st_mode & 0o777, status.st_mtime) == (0o700, 1000)

@@ -702,3 +702,21 @@ def test_task_on_its_failed_home_node_restarts_promptly(shell: Shell, options: t
     shell.cluster.hosts["n1"].power_cut()
     running(shell, job, after=runs)
     assert shell.cluster.clock.now_s - began_s < 40
+
+
+@with_shell
+def test_progress_that_is_only_appended_to_a_log_is_stored(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, "--checkpoint-log", "progress")
+    for text in ("1", "12"):
+        write(shell, run, progress=text)
+        shell.advance(30)
+    assert files(shell, fail_host(shell, job, [run])[0]) == {"progress": "12"}
+
+
+@with_shell
+def test_equal_checkpoints_of_two_tasks_are_separate_archives(shell: Shell) -> None:
+    _, runs = start(shell, *EVERY, "--array", "1-2", hosts=1, tasks=2)
+    for run in runs:
+        write(shell, run, model=1)
+    shell.advance(30)
+    assert len(archives(shell)) == 2
