@@ -1,6 +1,7 @@
 """Apply the changes of a host's devices to its offer, its tasks and its events."""
 
 from collections.abc import Callable, Iterator, Sequence
+from dataclasses import dataclass
 
 from node.agent.gpu_meter import GpuMeter
 from node.base import logs
@@ -17,63 +18,54 @@ PROGRAM_FAULTS = {13: "an invalid instruction or address", 31: "an invalid memor
 log = logs.get("devices")
 
 
+@dataclass(eq=False)
 class DeviceChanges:
     """Follows a `DeviceWatch`. `offer` publishes the devices, and `post` passes an event to the scheduler."""
 
-    def __init__(
-        self,
-        node: str,
-        watch: DeviceWatch,
-        grants: DeviceGrants,
-        offer: Callable[[Instances], None],
-        post: Callable[[ContainerEvent], None],
-        emit: Callable[[Sequence[Notice]], None],
-        meter: GpuMeter,
-    ) -> None:
-        self._node = node
-        self._watch = watch
-        self._grants = grants
-        self._offer = offer
-        self._post = post
-        self._emit = emit
-        self._meter = meter
+    node: str
+    watch: DeviceWatch
+    grants: DeviceGrants
+    offer: Callable[[Instances], None]
+    post: Callable[[ContainerEvent], None]
+    emit: Callable[[Sequence[Notice]], None]
+    meter: GpuMeter
 
     async def run(self) -> None:
-        self._report({}, self._watch.described)
-        await self._watch.run(self._apply, self._grants.is_held)
+        self._report({}, self.watch.described)
+        await self.watch.run(self._apply, self.grants.is_held)
 
     async def _apply(self, described: Instances, xids: Xids) -> None:
-        if described != self._watch.described:
-            await self._grants.update(described)
-            self._offer(described)
-            self._report(self._watch.described, described)
+        if described != self.watch.described:
+            await self.grants.update(described)
+            self.offer(described)
+            self._report(self.watch.described, described)
         for gpu in described.get(GPU, ()):
             for xid in dict.fromkeys(xid for uuid, xid in xids if uuid == gpu.uuid):
                 self._report_xid(gpu, xid)
             if gpu.has_failed:  # This repeats at each poll, because the tasks can be older than this agent.
-                self._notify_tasks(gpu, f"{GPU} {gpu.index} of {self._node} failed: {gpu.fault}", is_fatal=True)
-        await self._meter.measure(described.get(GPU, ()), self._watch.driver.view)
+                self._notify_tasks(gpu, f"{GPU} {gpu.index} of {self.node} failed: {gpu.fault}", is_fatal=True)
+        await self.meter.measure(described.get(GPU, ()), self.watch.driver.view)
 
     def _report_xid(self, gpu: DeviceInstance, xid: int) -> None:
-        text = f"{GPU} {gpu.index} of {self._node} reported Xid {xid}"
+        text = f"{GPU} {gpu.index} of {self.node} reported Xid {xid}"
         if xid in PROGRAM_FAULTS:
-            is_shared = len(self._grants.holders_of(GPU, gpu)) > 1  # The driver does not name the process.
+            is_shared = len(self.grants.holders_of(GPU, gpu)) > 1  # The driver does not name the process.
             program = "one of the programs that share it" if is_shared else "the program"
             text += f", which usually means {PROGRAM_FAULTS[xid]} in {program}"
         if not self._notify_tasks(gpu, text, is_fatal=False):
-            self._emit([Notice(NoticeKind.DEVICE_ERROR, text, node=self._node)])
+            self.emit([Notice(NoticeKind.DEVICE_ERROR, text, node=self.node)])
 
     def _notify_tasks(self, gpu: DeviceInstance, text: str, *, is_fatal: bool) -> bool:
         """Post an error for each task that has the GPU, and return whether there is one."""
-        holders = self._grants.holders_of(GPU, gpu)
+        holders = self.grants.holders_of(GPU, gpu)
         for holder in holders:
-            self._post(DeviceError(AllocationId.parse(holder), text, is_fatal))
+            self.post(DeviceError(AllocationId.parse(holder), text, is_fatal))
         return bool(holders)
 
     def _report(self, old: Instances, new: Instances) -> None:
         for kind, text in _changes(old, new):
             log.warning("a device has changed its state", change=text)
-            self._emit([Notice(kind, text, node=self._node)])
+            self.emit([Notice(kind, text, node=self.node)])
 
 
 def _changes(old: Instances, new: Instances) -> Iterator[tuple[NoticeKind, str]]:

@@ -20,7 +20,7 @@ import socket
 import zlib
 from collections.abc import Awaitable, Callable, Collection, Mapping
 from contextlib import aclosing, closing
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from itertools import chain, repeat
 
 import trio
@@ -49,38 +49,33 @@ SEARCH_INTERVAL_S = 5.0
 log = logs.get("stand-ins")
 
 
+@dataclass(eq=False)
 class FailoverManager:
     """Starts failover agents on this node. `run_agent` runs one agent until its home node returns.
 
     `states` returns the gossip state of each node.
     """
 
-    def __init__(
-        self,
-        config: AgentConfig,
-        states: Callable[[], Mapping[str, str]],
-        gossip_address: Callable[[], tuple[str, int]],
-        run_agent: Callable[[AgentConfig], Awaitable[None]],
-        location: RecordLocator,
-    ) -> None:
-        self._config = config
-        self._states = states
-        self._gossip_address = gossip_address
-        self._run_agent = run_agent
-        self._location = location
-        self._planner = FailoverPlanner(config.node_name, config.ledger.failover_delay_s)
+    config: AgentConfig
+    states: Callable[[], Mapping[str, str]]
+    gossip_address: Callable[[], tuple[str, int]]
+    run_agent: Callable[[AgentConfig], Awaitable[None]]
+    location: RecordLocator
+
+    def __post_init__(self) -> None:
+        self._planner = FailoverPlanner(self.config.node_name, self.config.ledger.failover_delay_s)
         self._unowned: set[str] = set()
         self._reserved_ports: set[int] = set()
         """The ports of this node's failover agents, which bind them only after they have loaded their ledger."""
 
     async def run(self) -> None:
         """Take over failed home nodes whenever ledgers are stored in etcd, until cancelled."""
-        if not self._config.ledger.failover:
+        if not self.config.ledger.failover:
             return
-        async with aclosing(UnownedLedgers(self._config, self._location)) as ledgers, trio.open_nursery() as nursery:
+        async with aclosing(UnownedLedgers(self.config, self.location)) as ledgers, trio.open_nursery() as nursery:
             nursery.start_soon(self._search_ledgers, ledgers)
             while True:
-                await self._location.wait_for_move(None)
+                await self.location.wait_for_move(None)
                 for home in self.due_homes(trio.current_time()):
                     self._planner.on_started(home)
                     nursery.start_soon(self._take_over, home)
@@ -88,19 +83,19 @@ class FailoverManager:
 
     def due_homes(self, now_s: float) -> list[str]:
         """Return the home nodes that have been failed for long enough that this node should try to take over."""
-        return self._planner.due_homes(now_s, self._states(), self._unowned)
+        return self._planner.due_homes(now_s, self.states(), self._unowned)
 
     async def _search_ledgers(self, ledgers: UnownedLedgers) -> None:
         """Search etcd for ledgers that gossip cannot report, until cancelled."""
         is_urgent = False
         while True:
-            await self._location.wait_for_move(None)
-            interval_s = SEARCH_INTERVAL_S * (1 if is_urgent else len(self._states()))
+            await self.location.wait_for_move(None)
+            interval_s = SEARCH_INTERVAL_S * (1 if is_urgent else len(self.states()))
             await trio.sleep(random.uniform(0.5, 1.0) * interval_s)
-            if self._location.etcd is None:
+            if self.location.etcd is None:
                 continue
             try:
-                self._unowned, is_urgent = await ledgers.search(self._states().keys())
+                self._unowned, is_urgent = await ledgers.search(self.states().keys())
                 is_urgent = is_urgent or bool(self._unowned)
             except (LedgerError, SchedulerError) as error:
                 log.info("cannot search etcd for ledgers without an owner", why=str(error))
@@ -109,11 +104,11 @@ class FailoverManager:
         is_replicated = True
         ports: set[int] = set()
         try:
-            config = failover_config(self._config, home, self._gossip_address(), self._reserved_ports)
+            config = failover_config(self.config, home, self.gossip_address(), self._reserved_ports)
             ports = {config.api.port, config.gossip.port}
             self._reserved_ports |= ports
             log.info("taking over for a failed home node", home=home)
-            await self._run_agent(config)
+            await self.run_agent(config)
             log.info("failover finished: the home node has returned or was removed", home=home)
         except Exception as error:  # noqa: BLE001 (a failed failover agent must not stop this node)
             leaf = first_leaf(error)

@@ -1,6 +1,7 @@
 """Run this node's gateway with the current settings, and apply their changes."""
 
 from collections.abc import Callable
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -21,22 +22,17 @@ RETRY_S = 5.0
 log = logs.get("door")
 
 
+@dataclass(eq=False)
 class NodeGateway:
     """One node's gateway. `protect_port` closes its port to containers, or raises NetworkError."""
 
-    def __init__(
-        self,
-        config: HostConfig,
-        directory: SiteDirectory,
-        catalogue: Catalogue,
-        metrics: GatewayMetrics,
-        protect_port: Callable[[int | None], None],
-    ) -> None:
-        self._config = config
-        self._directory = directory
-        self._catalogue = catalogue
-        self._metrics = metrics
-        self._protect_port = protect_port
+    config: HostConfig
+    directory: SiteDirectory
+    catalogue: Catalogue
+    metrics: GatewayMetrics
+    protect_port: Callable[[int | None], None]
+
+    def __post_init__(self) -> None:
         self._listeners: list[trio.SocketListener] = []
         self.address: str | None = None
         """The address on which the gateway listens, if it does."""
@@ -48,7 +44,7 @@ class NodeGateway:
         try:
             async with trio.open_nursery() as nursery:
                 while True:
-                    config = self._config.gateway()
+                    config = self.config.gateway()
                     await self._listen(config.listen)
                     task_status.started()
                     task_status = trio.TASK_STATUS_IGNORED
@@ -72,7 +68,7 @@ class NodeGateway:
 
         async def serve() -> None:
             with scope:
-                parts = (self._directory, self._catalogue, verify, self._metrics)
+                parts = (self.directory, self.catalogue, verify, self.metrics)
                 await serve_on(self._listeners, config, *parts, on_released=partial(self._release, scope, released))
 
         nursery.start_soon(serve)
@@ -86,8 +82,8 @@ class NodeGateway:
             self._close()
 
     async def _wait_for_change(self, config: GatewaySection) -> None:
-        while self._config.gateway() == config:
-            await self._config.settings.changed.wait()
+        while self.config.gateway() == config:
+            await self.config.settings.changed.wait()
 
     async def _listen(self, address: str | None) -> None:
         if address == self.address and not self.error:
@@ -97,13 +93,13 @@ class NodeGateway:
         endpoint = None if address is None else split_address("gateway.listen", address)
         try:
             # A container's connection would come from the node's address, so it could pose as a trusted proxy.
-            self._protect_port(None if endpoint is None else endpoint[1])
+            self.protect_port(None if endpoint is None else endpoint[1])
             if endpoint is not None:
                 self._listeners = await open_listeners(endpoint)
                 self.address = address
                 log.info("the gateway is listening", listen=address)
         except (OSError, NetworkError) as error:
-            if self._config.own_gateway.listen is not None:
+            if self.config.own_gateway.listen is not None:
                 raise
             # One setting must not stop the agents of all hosts.
             self.error = getattr(error, "strerror", None) or str(error)

@@ -8,6 +8,7 @@ node/ledger/sqlite/space_reserve.py).
 import errno
 import os
 from collections.abc import Callable
+from dataclasses import dataclass
 from pathlib import Path
 
 from node.base import logs
@@ -22,20 +23,16 @@ log = logs.get("disk")
 DISK_FULL = "its disk is full"
 
 
+@dataclass(eq=False)
 class DiskSpace:
     """Checks the file system that contains one directory."""
 
-    def __init__(
-        self,
-        directory: Path,
-        reserve_bytes: int,
-        reserve: SpaceReserve,
-        statvfs: Callable[[Path], os.statvfs_result] = os.statvfs,
-    ) -> None:
-        self._directory = directory
-        self._statvfs = statvfs
-        self._reserve_bytes = reserve_bytes
-        self._reserve = reserve
+    directory: Path
+    reserve_bytes: int
+    reserve: SpaceReserve
+    statvfs: Callable[[Path], os.statvfs_result] = os.statvfs
+
+    def __post_init__(self) -> None:
         self.fault = ""
         """The fault found by the last check, as a phrase to follow the node's name, or ""."""
 
@@ -53,14 +50,14 @@ class DiskSpace:
     def _probe(self) -> tuple[str, str]:
         try:
             shortage = self._shortage()
-            self._reserve.test_write()
+            self.reserve.test_write()
         except OSError as error:
             if error.errno not in (errno.ENOSPC, errno.EDQUOT):
                 return f"its disk refuses writes ({error.strerror})", str(error)
             shortage = str(error)
         if shortage:
             return DISK_FULL, shortage
-        if not self._reserve.refill():
+        if not self.reserve.refill():
             return DISK_FULL, "the ledger's reserved space is in use"
         return "", ""
 
@@ -69,48 +66,43 @@ class DiskSpace:
         if self.fault and self.fault != DISK_FULL:
             raise DiskFull(f"This node is not accepting new work: {self.fault}. Use another node.")
         shortage = self._shortage()
-        if not shortage and not self._reserve.is_intact():
+        if not shortage and not self.reserve.is_intact():
             shortage = "the ledger's reserved space in ledger.spare is in use"
         if shortage:
             raise DiskFull(f"The disk of this node is full ({shortage}). Free some space, or use another node.")
 
     def _shortage(self) -> str:
-        space = self._statvfs(self._directory)
+        space = self.statvfs(self.directory)
         free_bytes = space.f_bavail * space.f_frsize
-        if free_bytes < self._reserve_bytes:
-            reserve_text = f"resources.reserve_disk_bytes reserves {self._reserve_bytes}"
-            return f"{free_bytes} bytes free in {self._directory}, {reserve_text}"
+        if free_bytes < self.reserve_bytes:
+            reserve_text = f"resources.reserve_disk_bytes reserves {self.reserve_bytes}"
+            return f"{free_bytes} bytes free in {self.directory}, {reserve_text}"
         if space.f_files and space.f_favail < INODES_MIN:  # some file systems do not count inodes
-            return f"{space.f_favail} inodes free in {self._directory}, {INODES_MIN} required"
+            return f"{space.f_favail} inodes free in {self.directory}, {INODES_MIN} required"
         return ""
 
 
+@dataclass(eq=False)
 class NewWorkCheck:
-    """Checks whether this node can take new work. Running tasks continue regardless."""
+    """Checks whether this node can take new work. Running tasks continue regardless.
 
-    def __init__(
-        self,
-        disk: DiskSpace,
-        ledger_error: Callable[[], NodeError | None],
-        fault: str = "",
-        refusal: Callable[[], NodeError] | None = None,
-    ) -> None:
-        """Create the check. `ledger_error` returns the error that currently blocks ledger writes, or None.
+    `ledger_error` returns the error that currently blocks ledger writes, or None.
 
-        If `fault` is given, `check` always returns it. If `refusal` is given, `require` always raises its error.
-        """
-        self._refusal = refusal
-        self._fault = fault
-        self._disk = disk
-        self._ledger_error = ledger_error
+    If `fault` is given, `check` always returns it. If `refusal` is given, `require` always raises its error.
+    """
+
+    disk: DiskSpace
+    ledger_error: Callable[[], NodeError | None]
+    fault: str = ""
+    refusal: Callable[[], NodeError] | None = None
 
     def check(self) -> str:
         """Return the reason why the node cannot take new work, as a phrase to follow its name, or ""."""
-        if self._fault:
-            return self._fault
-        if not self._disk.check():
-            return self._disk.fault
-        ledger_error = self._ledger_error()
+        if self.fault:
+            return self.fault
+        if not self.disk.check():
+            return self.disk.fault
+        ledger_error = self.ledger_error()
         if isinstance(ledger_error, DiskFull):
             return DISK_FULL
         if isinstance(ledger_error, LedgerUnreachable):
@@ -119,21 +111,21 @@ class NewWorkCheck:
 
     def require_disk(self) -> None:
         """Raise DiskFull if the disk cannot store users' files. A failover agent has no disk for them."""
-        if self._fault:
-            raise DiskFull(f"This node cannot store files: {self._fault}.")
-        self._disk.require()
+        if self.fault:
+            raise DiskFull(f"This node cannot store files: {self.fault}.")
+        self.disk.require()
 
     def require(self) -> None:
         """Raise an error if the node cannot accept a new job or service."""
-        if self._refusal is not None:
-            raise self._refusal()
+        if self.refusal is not None:
+            raise self.refusal()
         self.require_storage()
 
     def require_storage(self) -> None:
         """Raise an error if the disk is full or the ledger is unreachable."""
-        ledger_error = self._ledger_error()
+        ledger_error = self.ledger_error()
         if ledger_error is not None:
             error_type = type(ledger_error)
             raise error_type(f"{ledger_error} Nothing was changed. Try again later, or use another node.")
-        if not self._fault:  # A failover agent stores its jobs only in etcd, and has no reserved disk space.
-            self._disk.require()
+        if not self.fault:  # A failover agent stores its jobs only in etcd, and has no reserved disk space.
+            self.disk.require()

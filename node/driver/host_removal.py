@@ -5,6 +5,7 @@ manages unfinished jobs and sites, and then stops. The queue leader then archive
 """
 
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from functools import partial
 
 import trio
@@ -33,32 +34,27 @@ DEPENDENCY_POLL_S = 5.0
 log = logs.get("members")
 
 
+@dataclass(eq=False)
 class HostRemoval:
     """Removes hosts. `read` returns a node's ledger, or None if it is not in etcd."""
 
-    def __init__(
-        self,
-        hosts: HostList,
-        usage: UsageCopies,
-        driver: SchedulerDriver,
-        read: Callable[[str], Awaitable[Content | None]],
-        archive: JobArchive | None = None,
-    ) -> None:
-        self._archive = archive
-        self._hosts = hosts
-        self._usage = usage
-        self._driver = driver
-        self._machine = driver.machine
-        self._read = read
+    hosts: HostList
+    usage: UsageCopies
+    driver: SchedulerDriver
+    read: Callable[[str], Awaitable[Content | None]]
+    archive: JobArchive | None = None
+
+    def __post_init__(self) -> None:
+        self._machine = self.driver.machine
 
     async def remove(self, name: str) -> None:
         """Remove a host whose own agent is not running. Raises LedgerUnreachable, and the errors of `Store.commit`."""
         rows = await self._ledger(name) or {}
-        await self._usage.copy_ledger(rows)
+        await self.usage.copy_ledger(rows)
         has_work = await ledger_has_work(rows)
         safety = self._machine.cluster_settings.get(Safety, "default")
         is_final = safety is not None and safety.final_removal
-        await self._hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)
+        await self.hosts.mark_removed(name, self._machine.number_of(name), has_work=has_work, is_final=is_final)
 
     async def controlled_writers(self, name: str) -> list[str]:
         """Describe the sole writers that a host's agent could keep running on its own. Raises LedgerUnreachable."""
@@ -84,7 +80,7 @@ class HostRemoval:
     async def _ledger(self, name: str) -> Content | None:
         try:
             with trio.fail_after(READ_TIMEOUT_S):
-                return await self._read(name)
+                return await self.read(name)
         except (LedgerError, trio.TooSlowError) as error:
             raise LedgerUnreachable(
                 f"Cannot remove {name}: its job records cannot be read from etcd "
@@ -95,25 +91,25 @@ class HostRemoval:
         """Keep answering for removed and sleeping hosts when local jobs depend on their jobs, as no agent does."""
         while True:
             await trio.sleep(DEPENDENCY_POLL_S)
-            for name in [*self._hosts.removed(), *self._hosts.power.off]:
-                host = self._hosts.get(name)
-                if host is None or self._hosts.closed_ledger(name) is None:
+            for name in [*self.hosts.removed(), *self.hosts.power.off]:
+                host = self.hosts.get(name)
+                if host is None or self.hosts.closed_ledger(name) is None:
                     continue
                 requests = self._machine.unanswered_watches(host.number)
                 if requests:
                     try:
-                        self._driver.post(RemovedHomeStatuses(await self._statuses(name, requests)))
+                        self.driver.post(RemovedHomeStatuses(await self._statuses(name, requests)))
                     except (LedgerError, SegmentUnavailable, trio.TooSlowError) as error:
                         log.info("cannot read the jobs of a removed host; retrying", node=name, why=repr(error))
 
     async def _statuses(self, name: str, requests: list[WatchJob]) -> list[WatchedJobStatus]:
         with trio.fail_after(READ_TIMEOUT_S):
-            rows = await self._read(name)
+            rows = await self.read(name)
         # Without high availability the ledger is lost. This node's scheduler then reports the jobs as unknown.
         machine = await load_scheduler(self._machine.config, name, rows) if rows else self._machine
-        if rows and self._archive is not None:
+        if rows and self.archive is not None:
             post = partial(machine.handle, trio.current_time())
-            await self._archive.recall(machine, {request.job for request in requests}, post)
+            await self.archive.recall(machine, {request.job for request in requests}, post)
         return [machine.watched_job_status(request, trio.current_time()) for request in requests]
 
     def has_work(self) -> bool:
@@ -128,10 +124,10 @@ class HostRemoval:
         name = self._machine.node
         while True:
             await trio.sleep(DEPENDENCY_POLL_S)
-            if name in self._hosts.power.off and not self.has_work():
+            if name in self.hosts.power.off and not self.has_work():
                 try:
-                    await self._usage.flush()
-                    await self._hosts.power.set_needs_failover(name, is_needed=False)
+                    await self.usage.flush()
+                    await self.hosts.power.set_needs_failover(name, is_needed=False)
                 except NodeError as error:
                     log.info("cannot record the handover of a sleeping host; retrying", why=str(error))
                 else:
@@ -141,15 +137,15 @@ class HostRemoval:
         """Return when this failover agent is no longer needed, because it has no work, and its host was removed."""
         name = self._machine.node
         while True:
-            await self._hosts.wait_until_removed(name)
+            await self.hosts.wait_until_removed(name)
             has_work = self.has_work()
             try:
                 if not has_work:
-                    await self._usage.flush()
-                await self._hosts.set_has_work(name, has_work=has_work)
+                    await self.usage.flush()
+                await self.hosts.set_has_work(name, has_work=has_work)
             except NodeError as error:
                 log.info("cannot record the handover of a removed host; retrying", why=str(error))
             else:
-                if not has_work and name in self._hosts.removed():
+                if not has_work and name in self.hosts.removed():
                     return
             await trio.sleep(POLL_S)

@@ -14,6 +14,7 @@ carry only replies. The acknowledgement of a report also waits briefly for anoth
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
+from dataclasses import dataclass
 from typing import Protocol
 
 import msgspec
@@ -103,34 +104,30 @@ class MessageHandler(Protocol):
     def __call__(self, sender: str, *messages: bytes) -> trio.Event | None: ...
 
 
+@dataclass(eq=False)
 class Outbox:
     """The message transport between this node's scheduler and those of other nodes.
 
     `received` passes messages to the local scheduler. `wait_for_backlog` returns when it can take more.
     """
 
-    def __init__(
-        self,
-        peers: Peers,
-        received: MessageHandler,
-        wait_for_backlog: Callable[[], Awaitable[None]],
-        nursery: trio.Nursery,
-    ) -> None:
-        self._peers = peers
-        self._received = received
-        self._wait_for_backlog = wait_for_backlog
-        self._nursery = nursery
+    peers: Peers
+    received: MessageHandler
+    wait_for_backlog: Callable[[], Awaitable[None]]
+    nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
         self._queues: dict[str, _Queue] = {}
         self._long_timeouts_s: dict[str, float] = {}
         self._local: list[bytes] = []
         self._large_batch_turn = trio.Lock()
-        peers.register(METHOD, self._deliver)
+        self.peers.register(METHOD, self._deliver)
 
     def send(self, to: str, message: bytes) -> None:
         """Queue a message. If too many are pending for one node, the oldest is dropped."""
-        if to == self._peers.name:
+        if to == self.peers.name:
             if not self._local:
-                self._nursery.start_soon(self._deliver_local)
+                self.nursery.start_soon(self._deliver_local)
             self._local.append(message)
             return
         queue = self._queues.setdefault(to, _Queue())
@@ -138,7 +135,7 @@ class Outbox:
         if not _is_report_ack(message):
             self._start_sending(to, queue)
         elif len(queue.messages) == 1 and not queue.draining and not queue.responding:
-            self._nursery.start_soon(self._send_later, to, queue)
+            self.nursery.start_soon(self._send_later, to, queue)
 
     async def _send_later(self, to: str, queue: _Queue) -> None:
         await trio.sleep(REPORT_ACK_WAIT_S)
@@ -149,7 +146,7 @@ class Outbox:
         while self._local:
             batch = self._local[:LOCAL_BATCH_MAX]
             self._local = self._local[LOCAL_BATCH_MAX:]
-            self._received(self._peers.name, *batch)
+            self.received(self.peers.name, *batch)
             if self._local:
                 await trio.lowlevel.checkpoint()
 
@@ -159,7 +156,7 @@ class Outbox:
             return
         if queue.messages:
             queue.draining = True
-            self._nursery.start_soon(self._drain, to, queue)
+            self.nursery.start_soon(self._drain, to, queue)
         else:
             del self._queues[to]
 
@@ -167,7 +164,7 @@ class Outbox:
         while batch := queue.next_batch():
             try:
                 self._receive(to, await self._call(to, batch))
-                await self._wait_for_backlog()
+                await self.wait_for_backlog()
             except (PeerError, Busy) as error:
                 log.debug("messages not delivered", to=to, messages=len(batch), why=str(error))
         queue.draining = False
@@ -177,21 +174,21 @@ class Outbox:
         began_s = trio.current_time()
         timeout_s = self._long_timeouts_s.pop(to, DELIVER_TIMEOUT_S)
         try:
-            return await self._peers.call(to, METHOD, batch, timeout_s)
+            return await self.peers.call(to, METHOD, batch, timeout_s)
         finally:
             next_timeout_s = SLOW_FACTOR * (trio.current_time() - began_s)
             if next_timeout_s > DELIVER_TIMEOUT_S:
                 self._long_timeouts_s[to] = min(next_timeout_s, DELIVER_TIMEOUT_MAX_S)
 
     def _receive(self, sender: str, messages: Sequence[bytes]) -> trio.Event | None:
-        return self._received(sender, *messages) if messages else None
+        return self.received(sender, *messages) if messages else None
 
     async def _deliver(self, sender: str, messages: Sequence[bytes]) -> Sequence[bytes]:
         is_large = sum(map(len, messages)) >= LARGE_BATCH_BYTES
         turn = self._large_batch_turn if is_large else nullcontext()
         async with turn:
             replied = self._receive(sender, messages)
-        await self._wait_for_backlog()
+        await self.wait_for_backlog()
         with self._responding(sender) as queue:
             if replied is not None:
                 with trio.move_on_after(REPLY_WAIT_S):

@@ -49,27 +49,21 @@ class _Load:
     jobs: HomeService | None = None
 
 
+@dataclass(eq=False)
 class RecordedHomes:
     """Loads the ledgers of other home nodes. `read` returns a node's ledger, or None if it is not in etcd.
 
     `closed_ledger` is that of `HostList`.
     """
 
-    def __init__(
-        self,
-        read: Callable[[str], Awaitable[Content | None]],
-        config: SchedulerConfig,
-        images: ImageExchange,
-        secrets: JobSecrets,
-        closed_ledger: Callable[[str], object] = lambda _home: None,
-        archive: JobArchive | None = None,
-    ) -> None:
-        self._archive = archive
-        self._read = read
-        self._config = config
-        self._images = images
-        self._secrets = secrets
-        self._closed_ledger = closed_ledger
+    read: Callable[[str], Awaitable[Content | None]]
+    config: SchedulerConfig
+    images: ImageExchange
+    secrets: JobSecrets
+    closed_ledger: Callable[[str], object] = lambda _home: None
+    archive: JobArchive | None = None
+
+    def __post_init__(self) -> None:
         self._loads: dict[str, _Load] = {}
         self.absent: set[str] = set()
         """The home nodes that had no ledger in etcd at the last successful read."""
@@ -87,7 +81,7 @@ class RecordedHomes:
         return load.jobs
 
     async def _load_and_expire(self, home: str, load: _Load) -> None:
-        record = self._closed_ledger(home)
+        record = self.closed_ledger(home)
         try:
             load.jobs = await self._load(home, load.read)
         except Exception:
@@ -96,7 +90,7 @@ class RecordedHomes:
         load.done.set()
         await trio.sleep(CACHE_S)
         with trio.move_on_after(ARCHIVE_CACHE_S):
-            while load.jobs is not None and record is not None and self._closed_ledger(home) == record:  # noqa: ASYNC110
+            while load.jobs is not None and record is not None and self.closed_ledger(home) == record:  # noqa: ASYNC110
                 await trio.sleep(CACHE_S)
         del self._loads[home]
 
@@ -104,7 +98,7 @@ class RecordedHomes:
         rows = None
         try:
             with trio.move_on_after(READ_TIMEOUT_S):
-                rows = await self._read(home)
+                rows = await self.read(home)
                 if rows is None:
                     self.absent.add(home)
                 else:
@@ -114,10 +108,10 @@ class RecordedHomes:
         has_read.set()
         if rows is None:
             return None
-        machine = await load_scheduler(self._config, home, rows)
+        machine = await load_scheduler(self.config, home, rows)
         machine.mark_as_ledger_copy()
         driver = SchedulerDriver(machine, ledger=None)
-        return HomeService(driver, self._images, self._secrets, image_required=False, archive=self._archive)
+        return HomeService(driver, self.images, self.secrets, image_required=False, archive=self.archive)
 
 
 async def load_scheduler(config: SchedulerConfig, home: str, rows: Content) -> Scheduler:

@@ -6,6 +6,7 @@ a new leader starts again at the next request. Requests never wait for a computa
 
 from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Collection, Iterable
+from dataclasses import KW_ONLY, dataclass
 from functools import partial
 from math import inf
 from typing import Literal, NamedTuple
@@ -83,23 +84,18 @@ class CurrentStarts(NamedTuple):
     refresh_in_s: float | None = None
 
 
+@dataclass(eq=False)
 class StartForecasts:
     """The queue leader's latest forecast, and every home's responses to the leader."""
 
-    def __init__(
-        self,
-        machine: Scheduler,
-        peers: Peers,
-        archive: JobArchive | None,
-        compute: ComputeForecast,
-        *,
-        is_enabled: bool,
-    ) -> None:
-        self._machine = machine
-        self._peers = peers
-        self._archive = archive
-        self._compute = compute
-        self.is_enabled = is_enabled
+    machine: Scheduler
+    peers: Peers
+    archive: JobArchive | None
+    compute: ComputeForecast
+    _: KW_ONLY
+    is_enabled: bool
+
+    def __post_init__(self) -> None:
         self._requested = trio.Event()
         self._starts: dict[int, ExpectedStart] = {}
         self._computed_s = -inf
@@ -110,8 +106,8 @@ class StartForecasts:
         self._cost_s = 1.0
         self._archived: dict[str, tuple[float, bytes]] = {}
         """For each user, the expiry time and the batch of the past runs from the archive."""
-        peers.register(JOBS, self._serve_jobs)
-        peers.register(REVISIONS, self._serve_revisions)
+        self.peers.register(JOBS, self._serve_jobs)
+        self.peers.register(REVISIONS, self._serve_revisions)
 
     async def current(self, ids: Collection[int], owner: str | None) -> CurrentStarts:
         """Return the expected starts of some jobs, or all that have a time, and request a new forecast if one is due.
@@ -142,7 +138,7 @@ class StartForecasts:
             await self._requested.wait()
             await trio.sleep_until(self._next_s)
             try:
-                if self._machine.leader == self._peers.name:
+                if self.machine.leader == self.peers.name:
                     await self._refresh()
             except (OSError, trio.TooSlowError) as error:
                 log.warning("cannot compute the expected starts of waiting jobs", error=str(error) or "timed out")
@@ -154,7 +150,7 @@ class StartForecasts:
     # --- At the queue leader
 
     def _available_nodes(self) -> dict[str, int]:
-        return {partition.name: partition.available_nodes for partition in self._machine.partitions()}
+        return {partition.name: partition.available_nodes for partition in self.machine.partitions()}
 
     def _discard_if_nodes_changed(self, now_s: float) -> None:
         if not self._starts or now_s - self._nodes_checked_s < NODE_CHECK_INTERVAL_S:
@@ -173,7 +169,7 @@ class StartForecasts:
         with trio.fail_after(COMPUTE_TIMEOUT_S):
             state = await self._collect()
             collect_s = min(trio.current_time() - began_s, COLLECT_COST_MAX_S)
-            forecast = await self._compute(state)
+            forecast = await self.compute(state)
         self._starts = {row.job: row for row in forecast.starts}
         self._computed_s = began_s
         self._assumed_nodes = assumed_nodes
@@ -181,9 +177,9 @@ class StartForecasts:
         self._next_s = max(self._next_s, began_s - BURST_S) + self._cost_s / CPU_SHARE
 
     async def _collect(self) -> ClusterState:
-        state = self._machine.start_inputs.cluster_state(trio.current_time())
+        state = self.machine.start_inputs.cluster_state(trio.current_time())
         fetch = partial(self._fetch_jobs, trio.Semaphore(CONCURRENT_CALLS))
-        responses = await fan_out(self._machine.alive_nodes(), fetch)
+        responses = await fan_out(self.machine.alive_nodes(), fetch)
         homes = list(responses.values.values())
         history: Counter[str] = Counter()
         for home in homes:
@@ -191,15 +187,15 @@ class StartForecasts:
         owners = {owner for home in homes for owner in home.owners if history[owner] < HISTORY_JOBS}
         batches = [batch for home in homes for batch in home.batches]
         batches += await self._archived_batches(owners, state.unix_s)
-        return replace(state, batches=batches, lacks_homes=len(homes) < len(self._machine.nodes()))
+        return replace(state, batches=batches, lacks_homes=len(homes) < len(self.machine.nodes()))
 
     async def _fetch_jobs(self, slots: trio.Semaphore, home: str) -> HomeJobs:
         async with slots:
-            return await self._peers.call(home, JOBS, None, COLLECT_TIMEOUT_S)
+            return await self.peers.call(home, JOBS, None, COLLECT_TIMEOUT_S)
 
     async def _archived_batches(self, owners: set[str], unix_s: float) -> list[bytes]:
         """Return the past runs of users who have few in the ledgers."""
-        if self._archive is None:
+        if self.archive is None:
             return []
         now_s = trio.current_time()
         self._archived = {owner: entry for owner, entry in self._archived.items() if entry[0] > now_s}
@@ -208,7 +204,7 @@ class StartForecasts:
             recent = JobFilter(owner=owner, active_since_unix_s=since_unix_s, newest_first=True, limit=HISTORY_JOBS)
             batch = JobBatch()
             try:
-                await _add_archived_runs(batch, self._archive, recent)
+                await _add_archived_runs(batch, self.archive, recent)
             except SegmentUnavailable as error:
                 log.info("the expected starts omit a user's archived jobs", owner=owner, error=str(error))
             self._archived[owner] = now_s + AGE_MAX_S, batch.compress()
@@ -218,10 +214,10 @@ class StartForecasts:
         """Return the current revisions of waiting jobs. Only their homes know of every update and hold."""
         by_home: defaultdict[str, list[int]] = defaultdict(list)
         for job_id in ids:
-            by_home[self._peers.home_of(job_id) or self._peers.name].append(job_id)
+            by_home[self.peers.home_of(job_id) or self.peers.name].append(job_id)
         responses = await fan_out(
-            sorted(by_home.keys() & self._machine.alive_nodes()),
-            lambda home: self._peers.call(home, REVISIONS, RevisionQuery(by_home[home], owner), CHECK_TIMEOUT_S),
+            sorted(by_home.keys() & self.machine.alive_nodes()),
+            lambda home: self.peers.call(home, REVISIONS, RevisionQuery(by_home[home], owner), CHECK_TIMEOUT_S),
         )
         revisions: dict[int, int] = {}
         for confirmed in responses.values.values():
@@ -234,7 +230,7 @@ class StartForecasts:
         batches = []
         owners: set[str] = set()
         history: Counter[str] = Counter()
-        for batch in self._machine.start_inputs.batches(trio.current_time()):
+        for batch in self.machine.start_inputs.batches(trio.current_time()):
             if batch.active or batch.past:
                 batches.append(batch.compress())
                 owners.update(job.owner for job in batch.active)
@@ -245,7 +241,7 @@ class StartForecasts:
     async def _serve_revisions(self, _sender: str, query: RevisionQuery) -> dict[int, int]:
         revisions: dict[int, int] = {}
         for first in range(0, len(query.ids), IDS_PER_STEP):
-            revisions |= self._machine.start_inputs.revisions(query.ids[first : first + IDS_PER_STEP], query.owner)
+            revisions |= self.machine.start_inputs.revisions(query.ids[first : first + IDS_PER_STEP], query.owner)
             await trio.lowlevel.checkpoint()
         return revisions
 

@@ -6,6 +6,7 @@ rewrite the specs after a driver upgrade. A GPU can fail and recover at any time
 
 import os
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import KW_ONLY, dataclass
 from math import inf
 from pathlib import Path
 
@@ -39,24 +40,20 @@ type Xids = Sequence[tuple[str, int]]
 log = logs.get("devices")
 
 
+@dataclass(eq=False)
 class DeviceWatch:
     """Reads the devices again whenever a CDI spec, a device directory, a mounted file or a GPU's state changes.
 
     `extra` and `find` are passed to `describe_instances`.
     """
 
-    def __init__(
-        self,
-        extra: Mapping[str, str],
-        *,
-        find: bool,
-        directories: Sequence[Path] = SPEC_DIRECTORIES,
-        cordons: GpuCordons | None = None,
-    ) -> None:
-        self._extra = extra
-        self._cordons = cordons
-        self._find = find
-        self._directories = directories
+    extra: Mapping[str, str]
+    _: KW_ONLY
+    find: bool
+    directories: Sequence[Path] = SPEC_DIRECTORIES
+    cordons: GpuCordons | None = None
+
+    def __post_init__(self) -> None:
         self._versions: object = None
         self._missing: set[str] = set()
         self._used_s = -inf
@@ -90,8 +87,8 @@ class DeviceWatch:
 
     async def cordon(self, gpus: Sequence[DeviceInstance], text: str) -> None:
         """Store the `DeviceInstance.cordon` of these GPUs, and wait until it applies. Raises HostError on failure."""
-        assert self._cordons is not None
-        await self._cordons.set(gpus, text)
+        assert self.cordons is not None
+        await self.cordons.set(gpus, text)
         await self.check()
 
     async def run(self, apply: Callable[[Instances, Xids], Awaitable[None]], is_held: Callable[[str], bool]) -> None:
@@ -99,7 +96,7 @@ class DeviceWatch:
 
         If it raises HostError, the next poll retries it. `is_held` returns whether a task has a device of a resource.
         """
-        if not self._find and all(text.isdigit() for text in self._extra.values()):
+        if not self.find and all(text.isdigit() for text in self.extra.values()):
             self._polled.set()
             return
         try:
@@ -125,19 +122,19 @@ class DeviceWatch:
             log.warning("cannot update this node's devices", why=str(error))
 
     async def _read_driver(self, *, is_urgent: bool) -> Xids:
-        if not offers_gpus(self._extra, find=self._find):
+        if not offers_gpus(self.extra, find=self.find):
             return ()
         return await self.driver.refresh(is_in_use=trio.current_time() < self._used_s + LINGER_S, is_urgent=is_urgent)
 
     def _read_if_changed(self) -> Instances:
         view = self.driver.view and self.driver.view.without_usage()
-        cordons = self._cordons.stored if self._cordons else ()
+        cordons = self.cordons.stored if self.cordons else ()
         amd = [drm_facts(gpu.files) for gpu in self.described.get(GPU, ()) if gpu.vendor == AMD]
         versions = (
             view,
             amd,
             cordons,
-            {path: _version(path) for path in (*spec_files(self._directories), *DEVICE_DIRECTORIES)},
+            {path: _version(path) for path in (*spec_files(self.directories), *DEVICE_DIRECTORIES)},
         )
         mounted = {file.path for devices in self.described.values() for one in devices for file in one.edits.files}
         if (
@@ -147,7 +144,7 @@ class DeviceWatch:
         ):
             return self.described
         self._versions = versions
-        described = describe_instances(self._extra, read_kinds(self._directories), find=self._find, driver=view)
+        described = describe_instances(self.extra, read_kinds(self.directories), find=self.find, driver=view)
         described = with_cordons(with_earlier_facts(described, self.described), cordons)
         devices = [instance for instances in described.values() for instance in instances]
         self.assignable |= {file.number for device in devices for file in device.edits.devices}

@@ -8,6 +8,7 @@ import time
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager
+from dataclasses import dataclass
 
 import msgspec
 import trio
@@ -81,6 +82,7 @@ async def _never(digest: str) -> bool:
     return False
 
 
+@dataclass(eq=False)
 class ImageSpace:
     """Enforces the limit on the total size of all images.
 
@@ -88,19 +90,13 @@ class ImageSpace:
     before images are evicted, because `stored_bytes` may be an overestimate until then.
     """
 
-    def __init__(
-        self,
-        bytes_max: int,
-        stored_bytes: Callable[[], int],
-        idle: Callable[[], Sequence[UnusedImage]],
-        remove: Callable[[str], Awaitable[bool]],
-        measure: Callable[[], Awaitable[None]],
-    ) -> None:
-        self._bytes_max = bytes_max
-        self._stored_bytes = stored_bytes
-        self._idle = idle
-        self._remove = remove
-        self._measure = measure
+    bytes_max: int
+    stored_bytes: Callable[[], int]
+    idle: Callable[[], Sequence[UnusedImage]]
+    remove: Callable[[str], Awaitable[bool]]
+    measure: Callable[[], Awaitable[None]]
+
+    def __post_init__(self) -> None:
         self._expected_bytes = 0
         self._eviction_lock = trio.Lock()
         self.expendable: Callable[[str], Awaitable[bool]] = _never
@@ -119,21 +115,21 @@ class ImageSpace:
 
     async def _evict_for(self, size_bytes: int) -> None:
         if not self._fits(size_bytes):
-            await self._measure()
-        for idle in self._idle():
+            await self.measure()
+        for idle in self.idle():
             if self._fits(size_bytes):
                 return
             if await self.expendable(idle.digest):
-                await self._remove(idle.digest)
+                await self.remove(idle.digest)
         if not self._fits(size_bytes):
             raise NoSpace(
-                f"Not enough space for an image of {size_bytes} bytes: {self._stored_bytes()} of {self._bytes_max} "
+                f"Not enough space for an image of {size_bytes} bytes: {self.stored_bytes()} of {self.bytes_max} "
                 "bytes (images.disk_bytes_max) are taken by images that are in use or that no other node has."
             )
 
     @property
     def free_bytes(self) -> int:
-        return self._bytes_max - self._stored_bytes() - self._expected_bytes
+        return self.bytes_max - self.stored_bytes() - self._expected_bytes
 
     def _fits(self, size_bytes: int) -> bool:
         return size_bytes <= self.free_bytes

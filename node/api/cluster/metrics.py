@@ -7,7 +7,7 @@ That also bounds the number of series.
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
-from dataclasses import asdict
+from dataclasses import KW_ONLY, asdict, dataclass
 
 import trio
 from starlette.requests import Request
@@ -39,28 +39,21 @@ def collector[Class: Callable[..., Collector]](kind: Class) -> Class:
 
 
 @collector
+@dataclass(eq=False)
 class NodeCollector:
     """The metrics of this node and of the cluster."""
 
-    def __init__(
-        self,
-        services: Services,
-        *,
-        measures: MeasureSource,
-        store: Store,
-        protection: HighAvailability | None,
-        problems: ProblemList,
-    ) -> None:
-        self._services = services
-        self._measures = measures
-        self._store = store
-        self._protection = protection
-        self._problems = problems
+    services: Services
+    _: KW_ONLY
+    measures: MeasureSource
+    store: Store
+    protection: HighAvailability | None
+    problems: ProblemList
 
     def collect(self) -> Iterator[Metric]:
         """Yield all metrics, with names and units that follow Prometheus conventions."""
-        services = self._services
-        measures = self._measures.read()
+        services = self.services
+        measures = self.measures.read()
         yield gauge("build_info", "The agent's version.", 1, {"version": services.version, "node": services.node})
         yield from self._node()
         host_pressure = read_pressure()
@@ -89,7 +82,7 @@ class NodeCollector:
                     )
 
     def _node(self) -> Iterator[Metric]:
-        services = self._services
+        services = self.services
         local_node = node_documents.document(services, services.node)
         if local_node is None:
             return
@@ -115,7 +108,7 @@ class NodeCollector:
         )
 
     def _problem_counts(self) -> Metric:
-        counts = Counter(problem.kind for problem in self._problems.current())
+        counts = Counter(problem.kind for problem in self.problems.current())
         help_text = "Number of problems by kind, as seen by this node. `fofoca cluster` lists them."
         family = GaugeMetricFamily("fofoca_problems", help_text, labels=["kind", "severity"])
         for kind in Kind:
@@ -123,17 +116,17 @@ class NodeCollector:
         return family
 
     def _cluster(self) -> Iterator[Metric]:
-        states = Counter(host.state for host in self._services.hosts.statuses().values())
+        states = Counter(host.state for host in self.services.hosts.statuses().values())
         help_text = "Number of nodes by state, as seen by this node."
         yield labelled_gauge(
             "state", "members", help_text, {state: states[state] for state in (*STATES, *SLEEP_STATES)}
         )
         yield from self._power()
         help_text = "Cluster objects that this node cannot decode or apply. Its log names them."
-        yield gauge("unusable_objects", help_text, len(self._store.cache.unusable))
+        yield gauge("unusable_objects", help_text, len(self.store.cache.unusable))
 
     def _power(self) -> Iterator[Metric]:
-        hosts = self._services.hosts.records
+        hosts = self.services.hosts.records
         records = hosts.power.all.values()
         slept_s = sum(record.total_sleep_s(time.time()) for record in records)
         yield gauge("hosts_slept_seconds", "Total time that the cluster's hosts have slept.", slept_s)
@@ -141,24 +134,24 @@ class NodeCollector:
         yield gauge("hosts_power_failed", "Hosts that could not be switched off or on.", failed)
         addresses = [profile.gossip_address[0] for profile in map(hosts.profile, hosts.power.off) if profile]
         help_text = "1 for the name and for the address of each host that is switched off on purpose."
-        is_asleep = {self._services.node: 0} | dict.fromkeys([*hosts.power.off, *addresses], 1)
+        is_asleep = {self.services.node: 0} | dict.fromkeys([*hosts.power.off, *addresses], 1)
         yield labelled_gauge("host", "host_asleep", help_text, is_asleep)
 
     def _high_availability(self) -> Iterator[Metric]:
-        if self._protection is None:
+        if self.protection is None:
             return
-        status = self._protection.status()
+        status = self.protection.status()
         help_text = "Number of additional hosts that can fail without losing a job."
         yield gauge("hosts_that_may_be_lost", help_text, status.hosts_that_may_be_lost)
         yield gauge("protected", "Whether the cluster is configured to be highly available.", int(status.protected))
-        broken = {self._services.node: 0} | {member.node: int(bool(member.problem)) for member in status.members}
+        broken = {self.services.node: 0} | {member.node: int(bool(member.problem)) for member in status.members}
         help_text = "Whether a host is reachable, but its member of the managed etcd cannot run."
         yield labelled_gauge("member", "etcd_member_broken", help_text, broken)
 
     def _queue(self) -> Iterator[Metric]:
         """Yield the queue metrics. Nodes other than the queue leader report only `queue_leader`."""
-        jobs = self._services.jobs
-        is_leader = jobs.machine.leader == self._services.node
+        jobs = self.services.jobs
+        is_leader = jobs.machine.leader == self.services.node
         yield gauge("queue_leader", "Whether this node is the queue leader.", int(is_leader))
         if not is_leader:
             return
@@ -179,7 +172,7 @@ class NodeCollector:
 
         Every node reports all services, so that none is missing while its controller is unreachable.
         """
-        states = Counter(map(state_for_clients, self._services.services.all_of("")))
+        states = Counter(map(state_for_clients, self.services.services.all_of("")))
         help_text = (
             "Number of services by state, as seen by this node. down: no instance is ready. "
             "unproven: no instance has ever been ready."

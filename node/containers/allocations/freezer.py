@@ -8,6 +8,7 @@ outcome that the kernel reports. Operations on the same container are serialized
 """
 
 from collections.abc import Awaitable, Callable, Mapping
+from dataclasses import dataclass
 from math import inf
 
 import trio
@@ -29,6 +30,7 @@ THAW_RETRY_S = 1.0
 _FREEZE_ERRORS = (ContainerError, CgroupError, OSError)
 
 
+@dataclass(eq=False)
 class Freezer:
     """Freezes and thaws the containers of one node.
 
@@ -36,23 +38,16 @@ class Freezer:
     `apply_time_limit` sets a container's time limit to that of `time_limit_s`, and returns the reason for a failure.
     """
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        post: Callable[[ContainerEvent], None],
-        live: Callable[[AllocationId], bool],
-        frozen: Callable[[str, bool], None],
-        nursery: trio.Nursery,
-        apply_time_limit: Callable[[AllocationId], Awaitable[str]],
-    ) -> None:
-        self._runtime = runtime
-        self._post = post
-        self._live = live
-        self._on_frozen = frozen
-        self._nursery = nursery
+    runtime: Runtime
+    post: Callable[[ContainerEvent], None]
+    live: Callable[[AllocationId], bool]
+    frozen: Callable[[str, bool], None]
+    nursery: trio.Nursery
+    apply_time_limit: Callable[[AllocationId], Awaitable[str]]
+
+    def __post_init__(self) -> None:
         self._preempted: dict[AllocationId, int] = {}
         self._suspended_s: dict[AllocationId, float] = {}
-        self._apply_time_limit = apply_time_limit
         self._locks = KeyedLocks()
 
     def recover(self, preempted: Mapping[AllocationId, int], suspended_s: Mapping[AllocationId, float]) -> None:
@@ -81,42 +76,42 @@ class Freezer:
                 )
             try:
                 if frozen:
-                    await self._runtime.freezer.freeze(container)
+                    await self.runtime.freezer.freeze(container)
                 else:
-                    await self._runtime.freezer.thaw(container)
+                    await self.runtime.freezer.thaw(container)
             except UnknownContainerError as error:
                 raise NotFound(str(error)) from None
             except ContainerError as error:
                 raise CallerError(str(error)) from None
-            self._on_frozen(container, frozen)
+            self.frozen(container, frozen)
         log.info("frozen" if frozen else "thawed", container=container)
 
     def perform(self, action: FreezeContainer | ThawContainer) -> None:
         if isinstance(action, FreezeContainer):
-            self._nursery.start_soon(self._freeze, action)
+            self.nursery.start_soon(self._freeze, action)
         else:
-            self._nursery.start_soon(self._thaw, action.id, action.suspended_s)
+            self.nursery.start_soon(self._thaw, action.id, action.suspended_s)
 
     async def _freeze(self, action: FreezeContainer) -> None:
         name = str(action.id)
-        self._preempted = {id: job for id, job in self._preempted.items() if self._live(id)}
-        self._suspended_s = {id: suspended_s for id, suspended_s in self._suspended_s.items() if self._live(id)}
+        self._preempted = {id: job for id, job in self._preempted.items() if self.live(id)}
+        self._suspended_s = {id: suspended_s for id, suspended_s in self._suspended_s.items() if self.live(id)}
         async with self._locks.acquire(name):
             reason = await self._try_freeze(name, action)
             if reason:
                 log.warning("cannot freeze a container for preemption", container=name, job=action.job, why=reason)
             else:
                 log.info("container frozen for preemption", container=name, job=action.job)
-                self._on_frozen(name, True)
-        self._post(ContainerFrozen(action.id, reason))
+                self.frozen(name, True)
+        self.post(ContainerFrozen(action.id, reason))
 
     async def _try_freeze(self, name: str, action: FreezeContainer) -> str:
         """Freeze a container for preemption. Return the reason if that fails, and otherwise ""."""
-        if not action.recovering and self._runtime.freezer.is_frozen(name):
+        if not action.recovering and self.runtime.freezer.is_frozen(name):
             return "its owner froze it"
         self._preempted[action.id] = action.job
         try:
-            await self._runtime.freezer.freeze(name)
+            await self.runtime.freezer.freeze(name)
         except _FREEZE_ERRORS as error:
             del self._preempted[action.id]
             return str(error)
@@ -125,22 +120,22 @@ class Freezer:
 
     async def _extend_time_limit(self, id: AllocationId, suspended_s: float) -> None:
         self._suspended_s[id] = suspended_s
-        if reason := await self._apply_time_limit(id):
+        if reason := await self.apply_time_limit(id):
             log.warning("cannot change the time limit of a suspended container", container=str(id), why=reason)
 
     async def _thaw(self, id: AllocationId, suspended_s: float) -> None:
         """Thaw a container, retrying until it succeeds or the container has exited."""
         name = str(id)
         async with self._locks.acquire(name):
-            while self._live(id):
+            while self.live(id):
                 try:
-                    await self._runtime.freezer.thaw(name)
+                    await self.runtime.freezer.thaw(name)
                     break
                 except _FREEZE_ERRORS as error:
                     log.warning("cannot thaw a container, retrying", container=name, why=str(error))
                     await trio.sleep(THAW_RETRY_S)
             if self._preempted.pop(id, None) is not None:
                 await self._extend_time_limit(id, suspended_s)
-            self._on_frozen(name, False)
+            self.frozen(name, False)
         log.info("container resumed after preemption", container=name)
-        self._post(ContainerThawed(id))
+        self.post(ContainerThawed(id))

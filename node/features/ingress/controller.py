@@ -5,6 +5,7 @@ nodes load them from there, and forward ACME challenges to the issuer. A new iss
 """
 
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 
 import msgspec
 import trio
@@ -29,6 +30,7 @@ RETRY_S = 5.0
 log = logs.get("ingress")
 
 
+@dataclass(eq=False)
 class IngressController:
     """Manages one node's Caddy.
 
@@ -36,29 +38,21 @@ class IngressController:
     `address` is the IP address at which other nodes reach this one.
     """
 
-    def __init__(
-        self,
-        caddy: CaddyProcess,
-        directory: IngressDirectory,
-        machine: Scheduler,
-        peers: Peers,
-        address_of: Callable[[str], str],
-        gateway: Callable[[], str | None],
-        address: str,
-    ) -> None:
-        self._directory = directory
-        self._machine = machine
-        self._peers = peers
-        self._address_of = address_of
-        self._caddy = caddy
-        self._gateway = gateway
-        self._address = address
-        self._loader = RouteLoader(caddy.accepted_file)
-        self._requests = AcmeRequests(caddy, directory)
+    caddy: CaddyProcess
+    directory: IngressDirectory
+    machine: Scheduler
+    peers: Peers
+    address_of: Callable[[str], str]
+    gateway: Callable[[], str | None]
+    address: str
+
+    def __post_init__(self) -> None:
+        self._loader = RouteLoader(self.caddy.accepted_file)
+        self._requests = AcmeRequests(self.caddy, self.directory)
         self._usable_s: dict[str, float] = {}
         """When each ingress node was last reachable and without a problem."""
         self._changed = trio.Event()
-        directory.stored_settings.subscribe(lambda _: self._changed.set())
+        self.directory.stored_settings.subscribe(lambda _: self._changed.set())
 
     async def run(self) -> None:
         """Manage Caddy while this node is selected. On any other node, wait without polling."""
@@ -66,24 +60,24 @@ class IngressController:
             await self._run(nursery)
 
     async def _run(self, nursery: trio.Nursery) -> None:
-        own_name = self._peers.name
+        own_name = self.peers.name
         while True:
             self._changed = trio.Event()
             problem = ""
-            is_selected = own_name in self._directory.settings.nodes
+            is_selected = own_name in self.directory.settings.nodes
             self._requests.cancel_outdated()
             try:
-                if is_selected and self._machine.served() is not None:  # Otherwise the services are not known yet.
+                if is_selected and self.machine.served() is not None:  # Otherwise the services are not known yet.
                     await self._reconcile(nursery)
-                elif not is_selected and self._caddy.was_started:
-                    await trio.to_thread.run_sync(self._caddy.remove)
+                elif not is_selected and self.caddy.was_started:
+                    await trio.to_thread.run_sync(self.caddy.remove)
             except (NodeError, OSError) as error:
                 problem = str(error)
-                if problem != self._directory.problems.get(own_name):
+                if problem != self.directory.problems.get(own_name):
                     log.error("cannot run the ingress", why=problem)
-            if not is_selected or (problem and not await trio.to_thread.run_sync(self._caddy.is_running)):
-                self._directory.reports.offer_soon(own_name, None, announce=True)
-            self._directory.problems.offer_soon(own_name, problem or None, announce=True)
+            if not is_selected or (problem and not await trio.to_thread.run_sync(self.caddy.is_running)):
+                self.directory.reports.offer_soon(own_name, None, announce=True)
+            self.directory.problems.offer_soon(own_name, problem or None, announce=True)
             if problem:
                 wait_s = RETRY_S
             elif is_selected:
@@ -95,31 +89,31 @@ class IngressController:
 
     def _issuer(self) -> str:
         now_s = trio.current_time()
-        nodes = self._directory.settings.nodes
+        nodes = self.directory.settings.nodes
         for node in nodes:
-            status = self._machine.node_status(node)
-            is_usable = status is not None and is_reachable_host(status) and not self._directory.problems.get(node)
+            status = self.machine.node_status(node)
+            is_usable = status is not None and is_reachable_host(status) and not self.directory.problems.get(node)
             if is_usable or node not in self._usable_s:
                 self._usable_s[node] = now_s
         return choose_issuer(nodes, {node: now_s - self._usable_s[node] for node in nodes})
 
     def _upstream(self, route: Route) -> str:
         if route.service == SITES:
-            return self._gateway() or ""  # Caddy connects to loopback for an unspecified address.
-        address = self._address_of(f"{route.owner}/{route.service}")
+            return self.gateway() or ""  # Caddy connects to loopback for an unspecified address.
+        address = self.address_of(f"{route.owner}/{route.service}")
         return join_address(address, route.port) if address else ""
 
     async def _reconcile(self, nursery: trio.Nursery) -> None:
-        directory = self._directory
+        directory = self.directory
         settings = directory.settings
         issuer = self._issuer()
-        is_issuer = issuer == self._peers.name
+        is_issuer = issuer == self.peers.name
         stored_files = directory.caddy_files()
         changed_files: dict[str, bytes] = {}
         local_files: dict[str, bytes] = {}
         if is_issuer:
-            changed_files = await trio.to_thread.run_sync(self._caddy.newer_files, stored_files)
-            shared_files = await trio.to_thread.run_sync(self._caddy.shared_files)
+            changed_files = await trio.to_thread.run_sync(self.caddy.newer_files, stored_files)
+            shared_files = await trio.to_thread.run_sync(self.caddy.shared_files)
             local_files = files_of_authority(shared_files, settings.acme_url) | changed_files
         uploaded = directory.uploaded()
         issued = certificates_in(stored_files) | certificates_in(local_files)
@@ -129,13 +123,13 @@ class IngressController:
             is_self_issued = is_issuer and not settings.acme_url and route.host not in uploaded
             certificate = None if is_self_issued else certificates.get(route.host)
             entries.append(Entry(route, self._upstream(route), certificate, is_self_issued))
-        address = None if is_issuer or not settings.acme_url else self._peers.address_of(issuer)
+        address = None if is_issuer or not settings.acme_url else self.peers.address_of(issuer)
         issuer_address = split_address("api.listen", address)[0] if address else ""
         report = await trio.to_thread.run_sync(self._configure, settings, entries, issuer_address, changed_files)
-        directory.reports.offer_soon(self._peers.name, report, announce=True)
+        directory.reports.offer_soon(self.peers.name, report, announce=True)
         if not is_issuer:
             return
-        await trio.to_thread.run_sync(self._caddy.record_applied, stored_files)
+        await trio.to_thread.run_sync(self.caddy.record_applied, stored_files)
         if settings == directory.settings:
             managed_hosts = sorted({entry.route.host for entry in entries} - uploaded.keys())
             self._requests.start_due(nursery, managed_hosts if settings.acme_url else [], local_files)
@@ -145,17 +139,17 @@ class IngressController:
         self, settings: IngressSettings, entries: Sequence[Entry], issuer_address: str, files: Mapping[str, bytes]
     ) -> NodeReport:
         """Make Caddy serve the entries that it accepts. This call blocks."""
-        preserves_websockets = self._caddy.preserves_websockets()
+        preserves_websockets = self.caddy.preserves_websockets()
 
         def load(selected: Sequence[Entry]) -> None:
             config = caddy_config.build(
                 settings, selected, issuer_address=issuer_address, preserves_websockets=preserves_websockets
             )
-            self._caddy.apply(msgspec.json.encode(config), settings.acme_root, files)
+            self.caddy.apply(msgspec.json.encode(config), settings.acme_root, files)
 
         rejected = self._loader.load(entries, load)
         reasons = {entry.route.host + entry.route.path: reason for entry, reason in rejected.items()}
-        return NodeReport(self._address, preserves_websockets, reasons)
+        return NodeReport(self.address, preserves_websockets, reasons)
 
     async def _share(self, files: Mapping[str, bytes], managed: Sequence[str]) -> None:
         """Store the account or the internal CA, and the certificates that are in use."""
@@ -166,6 +160,6 @@ class IngressController:
             if not path.startswith("certificates/") or path.split("/")[2] in managed
         }
         try:
-            await self._directory.store_files(used)
+            await self.directory.store_files(used)
         except NodeError as error:  # Caddy still serves, so this is not a problem of the node.
             log.warning("cannot store certificates in the cluster", why=str(error))

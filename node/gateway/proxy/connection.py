@@ -6,6 +6,7 @@ gateway disagree about where the next request starts.
 
 from collections.abc import Awaitable, Callable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass
 
 import trio
 
@@ -36,6 +37,7 @@ MODES = ("answer", "forward")
 RELAYED = ("x-forwarded-for", "x-forwarded-host", "x-forwarded-proto", "forwarded", "x-real-ip")
 
 
+@dataclass(eq=False)
 class ClientConnection:
     """One client connection.
 
@@ -43,55 +45,49 @@ class ClientConnection:
     shutting down.
     """
 
-    def __init__(
-        self,
-        state: GatewayState,
-        stream: GatewayStream,
-        address: str,
-        idle: Callable[[], AbstractContextManager[object]],
-        stopping: Callable[[], bool],
-    ) -> None:
-        self._state = state
-        self._stream = stream
-        self._address = address
-        self._listed = state.trusted_proxies.has(address)
-        self._idle = idle
-        self._stopping = stopping
+    state: GatewayState
+    stream: GatewayStream
+    address: str
+    idle: Callable[[], AbstractContextManager[object]]
+    stopping: Callable[[], bool]
+
+    def __post_init__(self) -> None:
+        self._listed = self.state.trusted_proxies.has(self.address)
 
     async def run(self) -> None:
         try:
             while await self._serve_next():
                 pass
-            await self._stream.linger()
+            await self.stream.linger()
         except ClientGone:
             return
 
     async def _serve_next(self) -> bool:
         """Serve one request, and return whether the connection stays open."""
         has_request = False  # stays False if the idle wait is cancelled
-        with self._idle():
-            has_request = await self._stream.wait_for_head()
+        with self.idle():
+            has_request = await self.stream.wait_for_head()
         if not has_request:
             raise ClientGone
-        entry = AccessLogEntry(self._address, started_s=trio.current_time())
-        received_before = self._stream.received_bytes - len(self._stream.buffer)
-        sent_before = self._stream.sent_bytes
+        entry = AccessLogEntry(self.address, started_s=trio.current_time())
+        received_before = self.stream.received_bytes - len(self.stream.buffer)
+        sent_before = self.stream.sent_bytes
         try:
             return await self._serve_one(entry)
         except ClientGone:
             entry.status = entry.status or GONE_STATUS
             raise
         finally:
-            entry.received_bytes = self._stream.received_bytes - len(self._stream.buffer) - received_before
-            entry.sent_bytes = self._stream.sent_bytes - sent_before
-            self._state.metrics.add(entry)
-            if self._state.config.access_log:
+            entry.received_bytes = self.stream.received_bytes - len(self.stream.buffer) - received_before
+            entry.sent_bytes = self.stream.sent_bytes - sent_before
+            self.state.metrics.add(entry)
+            if self.state.config.access_log:
                 write_access_log(entry, trio.current_time())
 
     async def _serve_one(self, entry: AccessLogEntry) -> bool:
         try:
             head = await self._head()
-            request = read_request(head, self._state.config.fields_max)
+            request = read_request(head, self.state.config.fields_max)
         except Refused as refusal:
             return await self._refuse(refusal, request=None, reusable=False, entry=entry)
         entry.method = request.method
@@ -106,10 +102,10 @@ class ClientConnection:
             return await self._refuse(from_error(error), request, body.done, entry)
 
     async def _head(self) -> bytes:
-        config = self._state.config
+        config = self.state.config
         try:
             with trio.fail_after(config.head_timeout_s):
-                head = await self._stream.head(config.head_bytes_max)
+                head = await self.stream.head(config.head_bytes_max)
         except trio.TooSlowError:
             raise Refused(408, "slow", "The request headers did not arrive in time (gateway.head_timeout_s).") from None
         if head is None:
@@ -117,24 +113,24 @@ class ClientConnection:
         return head
 
     async def _handle(self, request: Request, body: Body, entry: AccessLogEntry) -> bool:
-        config = self._state.config
+        config = self.state.config
         if request.length > config.body_bytes_max:
             raise body_too_large(config)
-        sender = self._state.trusted_proxies.sender(self._address, self._listed, request.fields)
+        sender = self.state.trusted_proxies.sender(self.address, self._listed, request.fields)
         domain = certificate_for(request) if sender.trusted_proxy else None
         if domain is not None:
-            sites = await self._state.waker.sites_for_host(domain)
+            sites = await self.state.waker.sites_for_host(domain)
             return await self._send_response(certificate_response(domain, bool(sites)), request, body.done, entry)
         wants_address = self._wants_address(request, sender)
         body_start = await self._first_chunks(request, body)
-        awake = await self._state.waker.wake_site(request, sender, self._while_connected)
+        awake = await self.state.waker.wake_site(request, sender, self._while_connected)
         entry.site = awake.view.key
         entry.owner = awake.view.owner
         entry.cold_ms = awake.cold_ms
         if wants_address:
             return await self._send_address(request, body, awake, entry)
         forward_request = ForwardRequest(request, sender, body, body_start)
-        forwarding = Forwarding(self._state, self._stream, forward_request, entry, lambda: not self._stopping())
+        forwarding = Forwarding(self.state, self.stream, forward_request, entry, lambda: not self.stopping())
         return await forwarding.run(awake)
 
     def _wants_address(self, request: Request, sender: Sender) -> bool:
@@ -144,7 +140,7 @@ class ClientConnection:
         """
         if not sender.trusted_proxy:
             return False
-        mode = request.fields.get(MODE, self._state.config.mode).lower()
+        mode = request.fields.get(MODE, self.state.config.mode).lower()
         if mode not in MODES:
             raise Refused(400, "invalid-value", f"X-Fofoca-Door: {mode!r} is not valid. Use answer or forward.")
         return mode == "answer"
@@ -154,13 +150,13 @@ class ClientConnection:
         if request.length != CHUNKED or request.expects_continue:
             return b""
         try:
-            body_start = await self._stream.piece(body, self._state.config.stall_timeout_s)
+            body_start = await self.stream.piece(body, self.state.config.stall_timeout_s)
         except trio.TooSlowError:
             raise Refused(408, "slow", "The request body stalled for too long (gateway.stall_timeout_s).") from None
         except BackendFailed:
             raise ClientGone from None
-        if len(body_start) > self._state.config.body_bytes_max:
-            raise body_too_large(self._state.config)
+        if len(body_start) > self.state.config.body_bytes_max:
+            raise body_too_large(self.state.config)
         return body_start
 
     async def _while_connected(self, work: Callable[[], Awaitable[SiteView]]) -> SiteView:
@@ -170,17 +166,17 @@ class ClientConnection:
         async with trio.open_nursery() as nursery:
 
             async def watch() -> None:
-                await self._stream.wait_for_eof()
+                await self.stream.wait_for_eof()
                 nursery.cancel_scope.cancel()
 
             nursery.start_soon(watch)
-            self._state.metrics.waiting += 1
+            self.state.metrics.waiting += 1
             try:
                 views.append(await work())
             except (Refused, NodeError, SchedulerError) as error:
                 errors.append(error)
             finally:
-                self._state.metrics.waiting -= 1
+                self.state.metrics.waiting -= 1
             nursery.cancel_scope.cancel()
         if errors:
             raise errors[0]
@@ -191,8 +187,8 @@ class ClientConnection:
     async def _send_address(self, request: Request, body: Body, awake: AwakeSite, entry: AccessLogEntry) -> bool:
         """Send the site's address to a reverse proxy. This counts as activity of the site."""
         view = awake.view
-        self._state.sites.uses.address_given(view)
-        self._state.metrics.answered += 1
+        self.state.sites.uses.address_given(view)
+        self.state.metrics.answered += 1
         return await self._send_response(address_response(view, awake.cold_ms), request, body.done, entry)
 
     async def _refuse(self, refusal: Refused, request: Request | None, reusable: bool, entry: AccessLogEntry) -> bool:
@@ -209,17 +205,17 @@ class ClientConnection:
         if request is None or any(request.fields.get(name) for name in RELAYED):
             return False
         try:
-            return self._state.trusted_proxies.sender(self._address, self._listed, request.fields).trusted_proxy
+            return self.state.trusted_proxies.sender(self.address, self._listed, request.fields).trusted_proxy
         except NodeError:
             return True
 
     async def _send_response(
         self, response: GatewayResponse, request: Request | None, reusable: bool, entry: AccessLogEntry
     ) -> bool:
-        keep_alive = reusable and request is not None and request.keeps_alive and not self._stopping()
+        keep_alive = reusable and request is not None and request.keeps_alive and not self.stopping()
         entry.status = response.status
         try:
-            await self._stream.send(response.encode(request, keep_alive), self._state.config.stall_timeout_s)
+            await self.stream.send(response.encode(request, keep_alive), self.state.config.stall_timeout_s)
         except trio.BrokenResourceError:
             raise ClientGone from None
         return keep_alive

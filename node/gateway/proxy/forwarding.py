@@ -10,6 +10,7 @@ A request that crashes an application therefore cannot crash its workers one aft
 """
 
 from collections.abc import Callable
+from dataclasses import dataclass
 
 import msgspec
 import trio
@@ -43,28 +44,23 @@ class ForwardRequest(msgspec.Struct, frozen=True):
     first: bytes
 
 
+@dataclass(eq=False)
 class Forwarding:
     """The forwarding of one request. `may_keep_alive` returns whether the client connection may stay open."""
 
-    def __init__(
-        self,
-        state: GatewayState,
-        client: GatewayStream,
-        forward_request: ForwardRequest,
-        entry: AccessLogEntry,
-        may_keep_alive: Callable[[], bool],
-    ) -> None:
-        self._state = state
-        self._client = client
-        self._forward_request = forward_request
-        self._entry = entry
-        self._may_keep_alive = may_keep_alive
+    state: GatewayState
+    client: GatewayStream
+    forward_request: ForwardRequest
+    entry: AccessLogEntry
+    may_keep_alive: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self._replacement: SiteView | None = None
         self._counted: SiteView | None = None
 
     async def run(self, awake: AwakeSite) -> bool:
         """Forward the request, and return whether the client connection stays open. Raises Refused or ClientGone."""
-        with self._state.request_limits.slot(awake.view.key):
+        with self.state.request_limits.slot(awake.view.key):
             try:
                 self._count_for(awake.view)
                 return await self._forward_with_retry(awake)
@@ -80,9 +76,9 @@ class Forwarding:
             return
         self._counted = view
         if view is not None:
-            self._state.sites.uses.request_started(view)
+            self.state.sites.uses.request_started(view)
         if previous is not None:
-            self._state.sites.uses.request_finished(previous)
+            self.state.sites.uses.request_finished(previous)
 
     async def _forward_with_retry(self, awake: AwakeSite) -> bool:
         view = awake.view
@@ -96,7 +92,7 @@ class Forwarding:
             except BackendFailed as error:
                 can_repeat = exchange.closed_without_response and exchange.repeatable
                 if not is_retry and can_repeat and await self._is_safe_to_retry(view, was_pooled=was_pooled):
-                    self._state.metrics.retried += 1
+                    self.state.metrics.retried += 1
                     continue
                 if not exchange.status:
                     raise Refused(
@@ -108,9 +104,9 @@ class Forwarding:
                     raise
                 return self._abort_response()
             finally:
-                self._entry.status = exchange.status
+                self.entry.status = exchange.status
                 if exchange.backend_reusable:
-                    self._state.backends.put(address_of(view), backend)
+                    self.state.backends.put(address_of(view), backend)
                 elif not exchange.tunnel:
                     backend.close()
             if exchange.tunnel:
@@ -119,20 +115,20 @@ class Forwarding:
         raise AssertionError("the retry loop for a proxied request ended without a result")
 
     def _exchange(self, backend: GatewayStream, view: SiteView, cold_ms: float | None) -> HttpExchange:
-        forward_request = self._forward_request
-        config = self._state.config
-        response_timeout_s = self._state.waker.catalogue.response_timeout_s(view.application, config.answer_timeout_s)
+        forward_request = self.forward_request
+        config = self.state.config
+        response_timeout_s = self.state.waker.catalogue.response_timeout_s(view.application, config.answer_timeout_s)
         return HttpExchange(
             config=config,
             response_timeout_s=response_timeout_s,
-            client=self._client,
+            client=self.client,
             backend=backend,
             request=forward_request.request,
             body=forward_request.body,
             first=forward_request.first,
             head=request_head(forward_request.request, forward_request.sender),
             marks=cold_start_headers(cold_ms),
-            may_keep_alive=self._may_keep_alive,
+            may_keep_alive=self.may_keep_alive,
             backend_state=lambda: self._backend_state(view),
         )
 
@@ -155,17 +151,17 @@ class Forwarding:
 
     def _abort_response(self) -> bool:
         """Abort the client connection, so that the client can detect that the response is incomplete."""
-        self._state.metrics.cut_short += 1
-        self._client.abort()
+        self.state.metrics.cut_short += 1
+        self.client.abort()
         return False
 
     async def _tunnel(self, backend: GatewayStream) -> None:
-        config = self._state.config
-        self._state.metrics.tunnels += 1
+        config = self.state.config
+        self.state.metrics.tunnels += 1
         try:
-            await tunnel(self._client, backend, config.tunnel_idle_s, config.stall_timeout_s)
+            await tunnel(self.client, backend, config.tunnel_idle_s, config.stall_timeout_s)
         finally:
-            self._state.metrics.tunnels -= 1
+            self.state.metrics.tunnels -= 1
             backend.close()
 
     async def _backend_state(self, view: SiteView) -> BackendState:
@@ -173,7 +169,7 @@ class Forwarding:
         replacement = await self._find_replacement(view)
         if replacement is None or view.job in replacement.draining:
             return BackendState.RUNNING
-        is_lost = replacement.job == view.job or not self._state.sites.is_reachable(view.node)
+        is_lost = replacement.job == view.job or not self.state.sites.is_reachable(view.node)
         if not is_lost and replacement.keeper != view.keeper:
             return BackendState.RUNNING  # The container of an unreachable controller continues.
         self._replacement = replacement
@@ -181,7 +177,7 @@ class Forwarding:
 
     async def _find_replacement(self, view: SiteView) -> SiteView | None:
         try:
-            current = await self._state.sites.wake(view.key, 0.0)
+            current = await self.state.sites.wake(view.key, 0.0)
         except NodeError, SchedulerError:
             return None  # The exchange continues, and reports its own failure.
         if current.phase is SitePhase.AWAKE and address_of(current) != address_of(view):
@@ -195,12 +191,12 @@ class Forwarding:
 
         If the site restarts or moves, wait as for a starting site. Raises Refused on timeout.
         """
-        config = self._state.config
+        config = self.state.config
         started_s = trio.current_time()
         connect_deadline_s = started_s + config.connect_timeout_s
         hold_deadline_s = started_s + config.hold_s
         while True:
-            backend = None if fresh else self._state.backends.take(address_of(view))
+            backend = None if fresh else self.state.backends.take(address_of(view))
             if backend is not None:
                 return backend, view
             tried_address = address_of(view)
@@ -211,10 +207,10 @@ class Forwarding:
                 reason = f"{host_and_port(view)} does not accept connections: {error.strerror or error}"
             await trio.sleep(CONNECT_PAUSE_S)
             if trio.current_time() >= connect_deadline_s:
-                view = await self._state.waker.report_unready(view, request_site, reason)
+                view = await self.state.waker.report_unready(view, request_site, reason)
                 connect_deadline_s = hold_deadline_s
             if not view.settled or view.phase is SitePhase.AWAKE:
-                view = await self._state.waker.refresh(
+                view = await self.state.waker.refresh(
                     view, request_site, max(0.0, hold_deadline_s - trio.current_time())
                 )
             if view.phase is not SitePhase.AWAKE:

@@ -7,6 +7,7 @@ incoming calls.
 
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable
+from dataclasses import dataclass
 
 import trio
 
@@ -39,24 +40,19 @@ RETRY_S = 0.25
 log = logs.get("sites")
 
 
+@dataclass(eq=False)
 class LocalSites:
     """The sites that this node controls. `on_awake` receives the spec of each site that has woken."""
 
-    def __init__(
-        self,
-        driver: SchedulerDriver,
-        peers: Peers,
-        ownership: SiteOwnership,
-        nursery: trio.Nursery,
-        probe: Callable[[str, int, str, float], Awaitable[str]] = wait_until_ready,
-    ) -> None:
+    driver: SchedulerDriver
+    peers: Peers
+    ownership: SiteOwnership
+    nursery: trio.Nursery
+    probe: Callable[[str, int, str, float], Awaitable[str]] = wait_until_ready
+
+    def __post_init__(self) -> None:
         self.on_awake: Callable[[JobSpec], object] = lambda spec: None
-        self._probe_at = probe
-        self._driver = driver
-        self._scheduler = driver.machine
-        self._peers = peers
-        self._ownership = ownership
-        self._nursery = nursery
+        self._scheduler = self.driver.machine
         self._waiters: dict[str, dict[trio.Event, str]] = defaultdict(dict)
         self._subscriptions: dict[str, dict[str, float]] = defaultdict(dict)
         self._unsent: dict[str, set[str]] = {}
@@ -67,13 +63,13 @@ class LocalSites:
         """Execute an action, and return False if it does not concern sites. Slow actions continue in the background."""
         match action:
             case ProbeSite():
-                self._nursery.start_soon(self._probe, action)
+                self.nursery.start_soon(self._probe, action)
             case FreezeSiteTask():
-                self._nursery.start_soon(self._freeze, action)
+                self.nursery.start_soon(self._freeze, action)
             case ThawSiteTask():
-                self._nursery.start_soon(self._thaw, action)
+                self.nursery.start_soon(self._thaw, action)
             case MoveSite():
-                self._nursery.start_soon(self._ownership.hand_over, action)
+                self.nursery.start_soon(self.ownership.hand_over, action)
             case SiteChanged():
                 self._changed(action)
             case _:
@@ -81,12 +77,12 @@ class LocalSites:
         return True
 
     async def _probe(self, action: ProbeSite) -> None:
-        reason = await self._probe_at(action.address, action.port, action.path, action.ready_s)
+        reason = await self.probe(action.address, action.port, action.path, action.ready_s)
         if reason:
             log.warning("a site's container is not responding", site=action.key, container=str(action.id), why=reason)
-            self._driver.post(SiteUnready(action.key, reason, action.id))
+            self.driver.post(SiteUnready(action.key, reason, action.id))
         else:
-            self._driver.post(SiteReady(action.key, action.id))
+            self.driver.post(SiteReady(action.key, action.id))
 
     async def _freeze(self, action: FreezeSiteTask) -> None:
         """Freeze a container. It counts as frozen unless its node refuses, because an unnecessary thaw is harmless."""
@@ -100,7 +96,7 @@ class LocalSites:
             is_frozen = False
         except NodeError as error:
             log.debug("a freeze request got no response", site=action.key, why=str(error))
-        self._driver.post(SiteTaskFrozen(action.key, action.id.job, is_frozen, use))
+        self.driver.post(SiteTaskFrozen(action.key, action.id.job, is_frozen, use))
 
     async def _thaw(self, action: ThawSiteTask) -> None:
         """Thaw a container, with a limited number of retries if its node does not respond."""
@@ -114,11 +110,11 @@ class LocalSites:
                 break
             except NodeError:
                 await trio.sleep(RETRY_S)
-        self._driver.post(SiteTaskThawed(action.key, action.id.job))
+        self.driver.post(SiteTaskThawed(action.key, action.id.job))
 
     async def _set_frozen(self, node: str, container: str, *, frozen: bool) -> calls.FreezeResult:
         request = calls.FreezeRequest(container, frozen)
-        return await self._peers.call(node, calls.FREEZE, request, CALL_TIMEOUT_S)
+        return await self.peers.call(node, calls.FREEZE, request, CALL_TIMEOUT_S)
 
     # --- Waiting requests and updates for gateways
 
@@ -145,7 +141,7 @@ class LocalSites:
             else:
                 expiry_by_site.pop(change.key, None)
         if view is not None and view.phase in COMING_UP:
-            self._nursery.start_soon(self._send_later, recipients, change.key)
+            self.nursery.start_soon(self._send_later, recipients, change.key)
         else:
             self._send_soon(recipients, change.key)
 
@@ -159,7 +155,7 @@ class LocalSites:
                 self._unsent[gateway].add(key)
             else:
                 self._unsent[gateway] = {key}
-                self._nursery.start_soon(self._send, gateway)
+                self.nursery.start_soon(self._send, gateway)
 
     async def _send(self, gateway: str) -> None:
         """Send pending updates to a gateway, one call at a time and with the latest state, so that they cannot be
@@ -170,7 +166,7 @@ class LocalSites:
             self._unsent[gateway].difference_update(keys)
             updates = [SiteUpdate(key, self._view(key)) for key in keys]
             try:
-                await self._peers.call(gateway, calls.CHANGED, updates, CALL_TIMEOUT_S)
+                await self.peers.call(gateway, calls.CHANGED, updates, CALL_TIMEOUT_S)
             except NodeError as error:
                 failures += 1
                 if failures < SEND_TRIES_MAX:

@@ -8,6 +8,7 @@ controller's ledger can wait for its container.
 
 from collections.abc import AsyncIterator, Callable, Container, Sequence
 from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass
 from typing import cast
 
 import trio
@@ -37,33 +38,28 @@ SURVEYED_HOMES_MAX = 16
 log = logs.get("sites")
 
 
+@dataclass(eq=False)
 class SiteOwnership:
     """One node's side of claims, handovers and comparisons. `other_homes` returns all nodes that may have sites."""
 
-    def __init__(
-        self,
-        driver: SchedulerDriver,
-        peers: Peers,
-        record: HomeRecord,
-        other_homes: Callable[[], list[str]],
-        nursery: trio.Nursery,
-    ) -> None:
-        self._driver = driver
-        self._scheduler = driver.machine
-        self._peers = peers
-        self._record = record
-        self._other_homes = other_homes
-        self._nursery = nursery
-        self._claims = SiteClaims(peers.name)
+    driver: SchedulerDriver
+    peers: Peers
+    record: HomeRecord
+    other_homes: Callable[[], list[str]]
+    nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
+        self._scheduler = self.driver.machine
+        self._claims = SiteClaims(self.peers.name)
         self.reserve_home = self._claims.reserve_home
         self._to_compare: set[str] = set()
         self.arriving = KeyedLocks()
         """The sites that this node is creating or taking over."""
-        peers.register(calls.WHO, self._on_who)
-        peers.register(calls.RIVAL, self._on_rival)
-        peers.register(calls.MISPLACED, self._on_misplaced)
-        peers.register(calls.TAKE, self._on_take)
-        peers.register(calls.COPIES, self._on_copies)
+        self.peers.register(calls.WHO, self._on_who)
+        self.peers.register(calls.RIVAL, self._on_rival)
+        self.peers.register(calls.MISPLACED, self._on_misplaced)
+        self.peers.register(calls.TAKE, self._on_take)
+        self.peers.register(calls.COPIES, self._on_copies)
 
     # --- Creation and removal
 
@@ -83,7 +79,7 @@ class SiteOwnership:
     async def _find_controller(self, site: Site) -> str:
         claims = await self._collect_claims(site.key)
         controller = self._claims.resolve(site.key, claims)
-        if controller != self._peers.name:
+        if controller != self.peers.name:
             return controller
         search = await self._search_silent_homes(site.key, claims)
         for home in search.with_row:
@@ -107,7 +103,7 @@ class SiteOwnership:
         claim = new_home_claim(site, existing)
         if claim is None or not self._scheduler.version.allows(11):
             return
-        rivals = await self._peers.call_each(self._alive_others(), calls.RIVAL, claim, CLAIM_TIMEOUT_S)
+        rivals = await self.peers.call_each(self._alive_others(), calls.RIVAL, claim, CLAIM_TIMEOUT_S)
         for rival in filter(None, rivals.values.values()):
             raise home_in_use(rival)
         search = await self._search_silent_homes(user_prefix(site.key), rivals.values, is_prefix=True)
@@ -123,18 +119,18 @@ class SiteOwnership:
 
     def _doubtful(self, key: str, search: RowSearch) -> list[str]:
         """Return the silent homes that a search has not ruled out."""
-        in_etcd = self._record.in_etcd  # With HA, a node takes sites without the responses that a survey relies on.
+        in_etcd = self.record.in_etcd  # With HA, a node takes sites without the responses that a survey relies on.
         return [*search.with_row, *(home for home in search.undecided if in_etcd or self._claims.may_have(home, key))]
 
     async def _search_silent_homes(self, key: str, responded: Container[str], *, is_prefix: bool = False) -> RowSearch:
-        silent = [home for home in self._other_homes() if home not in responded]
+        silent = [home for home in self.other_homes() if home not in responded]
         return await self._search_ledgers(key, silent, is_prefix=is_prefix)
 
     def _alive_others(self) -> list[str]:
-        return [node for node in self._scheduler.alive_nodes() if node != self._peers.name]
+        return [node for node in self._scheduler.alive_nodes() if node != self.peers.name]
 
     async def _collect_claims(self, key: str) -> dict[str, SiteClaim]:
-        claims = await self._peers.call_each(self._alive_others(), calls.WHO, key, CLAIM_TIMEOUT_S)
+        claims = await self.peers.call_each(self._alive_others(), calls.WHO, key, CLAIM_TIMEOUT_S)
         return claims.values
 
     async def _on_who(self, node: str, key: str) -> SiteClaim:
@@ -145,7 +141,7 @@ class SiteOwnership:
 
     async def require_only_copy(self, key: str) -> None:
         """Raise PeerUnreachable if another ledger in etcd has a copy, which would bring a removed site back."""
-        search = await self._search_ledgers(key, self._other_homes())
+        search = await self._search_ledgers(key, self.other_homes())
         for home in search.with_row:
             self.compare_soon(home)
             reason = f"it has another copy of site {key}, so nothing was removed. Try again after its failover"
@@ -153,7 +149,7 @@ class SiteOwnership:
 
     async def _search_ledgers(self, key: str, homes: Sequence[str], *, is_prefix: bool = False) -> RowSearch:
         try:
-            return await self._record.search_row(SITES, key, homes, is_prefix=is_prefix)
+            return await self.record.search_row(SITES, key, homes, is_prefix=is_prefix)
         except LedgerError as error:
             raise LedgerUnreachable(f"Cannot look up site {key}: {error}. Nothing was changed.") from None
 
@@ -168,28 +164,28 @@ class SiteOwnership:
             log.debug("cannot hand over a site", site=move.key, keeper=move.controller, why=str(error))
             is_taken = await self._withdraw(move)
             self.compare_soon(move.controller, COMPARE_AGAIN_S)
-        self._driver.post(SiteOfferEnded(move.key, is_taken))
+        self.driver.post(SiteOfferEnded(move.key, is_taken))
 
     async def _offer(self, move: MoveSite) -> None:
         """Send an offer. Raises NodeError if the site may be used here again.
 
         Without HA, only the receiver can report whether it has taken a site. A sole writer stays on offer until then.
         """
-        request = calls.TakeRequest(move.key, move.offered_row, self._record.etcd_holder)
+        request = calls.TakeRequest(move.key, move.offered_row, self.record.etcd_holder)
         is_asleep = self._scheduler.site(move.key, 0.0).phase is SitePhase.ASLEEP
         needs_response = is_asleep and not request.holder and self._scheduler.site_spec(move.key).spec.is_sole_writer
         while True:
             try:
-                return await self._peers.call(move.controller, calls.TAKE, request, CALL_TIMEOUT_S)
+                return await self.peers.call(move.controller, calls.TAKE, request, CALL_TIMEOUT_S)
             except NodeError as error:
-                if isinstance(error, PeerRefused) or not needs_response or move.controller not in self._other_homes():
+                if isinstance(error, PeerRefused) or not needs_response or move.controller not in self.other_homes():
                     raise
             await trio.sleep(RETRY_S)
 
     async def _withdraw(self, move: MoveSite) -> bool:
         """Make a delayed transaction of the receiver fail. Return whether the receiver has already taken the row."""
         try:
-            return not await self._record.replace_row(Put(SITES, move.key, move.plain_row), move.offered_row)
+            return not await self.record.replace_row(Put(SITES, move.key, move.plain_row), move.offered_row)
         except LedgerError as error:
             log.warning("cannot withdraw the offer of a site", site=move.key, why=str(error))
             return False
@@ -206,10 +202,10 @@ class SiteOwnership:
             finished.set()
 
         # The end of the call must not interrupt the transaction, or the adoption that follows it.
-        self._nursery.start_soon(take)
+        self.nursery.start_soon(take)
         await finished.wait()
         if errors:
-            raise PeerRefused(self._peers.name, str(errors[0]))
+            raise PeerRefused(self.peers.name, str(errors[0]))
 
     async def _take(self, giver: str, request: calls.TakeRequest) -> None:
         key = request.key
@@ -218,10 +214,10 @@ class SiteOwnership:
             with calls.as_node_errors():
                 self._scheduler.check_site_adoption(record)
                 if request.holder and not self._scheduler.controls_site(key):
-                    await self._record.take_row(Put(SITES, key, request.row), giver, request.holder)
-                self._driver.apply(AdoptSite(record))
+                    await self.record.take_row(Put(SITES, key, request.row), giver, request.holder)
+                self.driver.apply(AdoptSite(record))
         # An agent that has lost its ledger cannot complete this write.
-        error = await self._driver.wait_durable()
+        error = await self.driver.wait_durable()
         if error is not None:
             raise error
 
@@ -231,12 +227,12 @@ class SiteOwnership:
         """Compare sites with a node that has appeared. Without HA, also find out which sites it does not have."""
         self.compare_soon(node)
         self._claims.discard_survey(node)
-        while node in self._alive_others() and not self._record.in_etcd:
+        while node in self._alive_others() and not self.record.in_etcd:
             if len(self._alive_others()) > SURVEYED_HOMES_MAX:
                 return
             with suppress(NodeError):
                 if self._scheduler.version.allows(11):
-                    prefixes = await self._peers.call(node, calls.MISPLACED, None, CALL_TIMEOUT_S)
+                    prefixes = await self.peers.call(node, calls.MISPLACED, None, CALL_TIMEOUT_S)
                     if prefixes is not None:
                         self._claims.on_survey(node, prefixes)
                         return
@@ -252,7 +248,7 @@ class SiteOwnership:
         """Find the sites that both this node and another one control. This deletes nothing, but starts handovers."""
         if node not in self._to_compare:
             self._to_compare.add(node)
-            self._nursery.start_soon(self._compare, node, delay_s)
+            self.nursery.start_soon(self._compare, node, delay_s)
 
     async def _compare(self, node: str, delay_s: float) -> None:
         await trio.sleep(delay_s)
@@ -261,17 +257,17 @@ class SiteOwnership:
         for start in range(0, len(summaries), calls.ENTRIES_MAX):
             batch = tuple(summaries[start : start + calls.ENTRIES_MAX])
             try:
-                copies = await self._peers.call(node, calls.COPIES, batch, CALL_TIMEOUT_S)
+                copies = await self.peers.call(node, calls.COPIES, batch, CALL_TIMEOUT_S)
             except NodeError as error:
                 log.info("cannot check another node for copies of sites", node=node, why=str(error))
                 self.compare_soon(node, COMPARE_AGAIN_S)
                 return
             if copies:
                 log.info("two nodes control the same sites, and merge them", other=node, sites=len(copies))
-                self._driver.post(RemoteSitesReported(node, copies))
+                self.driver.post(RemoteSitesReported(node, copies))
 
     async def _on_copies(self, node: str, sites: tuple[ControlledSite, ...]) -> tuple[ControlledSite, ...]:
-        outcome = self._driver.apply(RemoteSitesReported(node, sites))
+        outcome = self.driver.apply(RemoteSitesReported(node, sites))
         return cast("tuple[ControlledSite, ...]", outcome.answer)
 
 

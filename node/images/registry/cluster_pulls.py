@@ -7,6 +7,7 @@ the image's name is replicated once it is stored.
 """
 
 from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 
 import msgspec
@@ -75,29 +76,24 @@ class _Pull:
         self.state = PullState()
 
 
+@dataclass(eq=False)
 class ClusterPulls:
     """Runs this node's pulls and requests pulls from other nodes. Pulls progress only while `run` is running."""
 
-    def __init__(
-        self,
-        store: ImageStore,
-        client: RegistryClient,
-        peers: Peers,
-        alive: Callable[[], Sequence[str]],
-        publish_name: PublishName,
-    ) -> None:
-        self._store = store
-        self._client = client
-        self._peers = peers
-        self._alive = alive
-        self._publish_name = publish_name
+    store: ImageStore
+    client: RegistryClient
+    peers: Peers
+    alive: Callable[[], Sequence[str]]
+    publish_name: PublishName
+
+    def __post_init__(self) -> None:
         self._pulls: dict[str, _Pull] = {}
         self._resolved: dict[str, tuple[str, float]] = {}
         self._failures: dict[Origin, tuple[str, float]] = {}
         self._progress: dict[str, str] = {}
         self._limiter = trio.CapacityLimiter(PULLS_AT_ONCE_MAX)
         self._send, self._receive = trio.open_memory_channel[tuple[str, _Pull]](1_000)
-        peers.register(METHOD, self._on_pull)
+        self.peers.register(METHOD, self._on_pull)
 
     async def run(self) -> None:
         try:
@@ -106,10 +102,10 @@ class ClusterPulls:
                     nursery.start_soon(self._run_pull, reference, pull)
         finally:
             with trio.CancelScope(shield=True, deadline=trio.current_time() + 1):
-                await self._client.close()
+                await self.client.close()
 
     def is_allowed(self, name: str) -> bool:
-        return self._client.is_allowed(origin_of(name))
+        return self.client.is_allowed(origin_of(name))
 
     async def pin(self, name: str, tag: str, *, fresh: bool = False) -> str:
         """Return a tag's NAME:TAG@DIGEST. `fresh` skips the cache. Raises RegistryRefused or RegistryUnavailable."""
@@ -127,10 +123,10 @@ class ClusterPulls:
         failure, until_s = self._failures.get(origin, ("", 0.0))
         if until_s > trio.current_time():
             raise RegistryUnavailable(failure)
-        failure = f"Registry {origin.host} did not respond within {RESOLVE_TIMEOUT_S:g} s{self._client.node_suffix}."
+        failure = f"Registry {origin.host} did not respond within {RESOLVE_TIMEOUT_S:g} s{self.client.node_suffix}."
         try:
             with trio.move_on_after(RESOLVE_TIMEOUT_S):
-                return await retry_while_busy(partial(self._client.digest, origin, tag), LOOKUP_TIMEOUT_S)
+                return await retry_while_busy(partial(self.client.digest, origin, tag), LOOKUP_TIMEOUT_S)
         except FetchInterrupted as error:
             failure = str(error)
         now_s = trio.current_time()
@@ -141,7 +137,7 @@ class ClusterPulls:
     async def volumes(self, reference: str) -> tuple[str, ...]:
         """Return the `VOLUME` paths of NAME[:TAG]@DIGEST without pulling its layers. Raises ImageError or OSError."""
         download = self._download(reference, CONFIG_BYTES_MAX)
-        with trio.move_on_after(VOLUMES_TIMEOUT_S), self._store.blobs.protect(download.digests):
+        with trio.move_on_after(VOLUMES_TIMEOUT_S), self.store.blobs.protect(download.digests):
             return await retry_while_busy(download.volumes, LOOKUP_TIMEOUT_S)
         raise RegistryUnavailable(f"The registry did not respond within {VOLUMES_TIMEOUT_S:g} s.")
 
@@ -151,7 +147,7 @@ class ClusterPulls:
     async def wait_for(self, reference: str) -> PullState:
         """Wait until some node has pulled the image, and return the final state. Raises ImageError on failure."""
         failure: Exception = ImageError(f"No node can pull image {reference}.")
-        candidates = [self._peers.name, *self._alive()]
+        candidates = [self.peers.name, *self.alive()]
         try:
             for _ in range(min(PULLERS_MAX, len(candidates))):
                 node = rendezvous_choice(reference.rpartition("@")[2], candidates)
@@ -168,32 +164,32 @@ class ClusterPulls:
     async def _pull_on(self, node: str, reference: str) -> PullState:
         request = _PullRequest(reference, str(platforms.host_platform()))
         while True:
-            if node == self._peers.name:
+            if node == self.peers.name:
                 state = await self._poll(reference)
             else:
-                state = await self._peers.call(node, METHOD, request, CALL_TIMEOUT_S)
+                state = await self.peers.call(node, METHOD, request, CALL_TIMEOUT_S)
             if state.failure:
                 error_type = ImageError if state.refused else FetchInterrupted
                 raise error_type(state.failure)
             if state.digest:
                 return state
-            self._progress[reference] = f"{state.progress} (on {node})" if node != self._peers.name else state.progress
+            self._progress[reference] = f"{state.progress} (on {node})" if node != self.peers.name else state.progress
 
     async def _on_pull(self, sender: str, request: _PullRequest) -> PullState:
         if request.platform != str(platforms.host_platform()):
-            return PullState(failure=f"Node {self._peers.name} runs a different platform.")
+            return PullState(failure=f"Node {self.peers.name} runs a different platform.")
         return await self._poll(request.reference)
 
     async def _poll(self, reference: str) -> PullState:
         """Start a local pull if necessary, wait up to `POLL_S`, and return its state."""
         key = pull_key(reference)
-        local_image = self._store.pulled(key)
+        local_image = self.store.pulled(key)
         if local_image is not None:
             await trio.lowlevel.checkpoint()
             return PullState(local_image.digest, local_image.size_bytes, local_image.stop_signal)
         pull = self._pulls.get(key)
         if pull is None:
-            pull = self._pulls[key] = _Pull(self._download(reference, self._store.pull_bytes_max))
+            pull = self._pulls[key] = _Pull(self._download(reference, self.store.pull_bytes_max))
             await self._send.send((reference, pull))
         with trio.move_on_after(POLL_S):
             await pull.finished.wait()
@@ -205,15 +201,15 @@ class ClusterPulls:
     def _download(self, reference: str, bytes_max: int) -> ImageDownload:
         name, digest = split_pin(reference)
         origin = origin_of(parse_image_name(name).name)
-        return ImageDownload(self._client, origin, digest, self._store.blobs, bytes_max)
+        return ImageDownload(self.client, origin, digest, self.store.blobs, bytes_max)
 
     async def _run_pull(self, reference: str, pull: _Pull) -> None:
         key = pull_key(reference)
         try:
-            with self._store.blobs.protect(pull.download.digests):
+            with self.store.blobs.protect(pull.download.digests):
                 attempt = partial(self._pull, reference, key, pull)
                 pull.state = await retry_while_busy(attempt, WAIT_S_MAX, lambda: pull.download.progress)
-            await self._store.trim_blobs()
+            await self.store.trim_blobs()
         except ImageError as error:
             refused = isinstance(error, RegistryRefused) or not isinstance(error, FetchInterrupted)
             pull.state = PullState(failure=str(error), refused=refused)
@@ -229,12 +225,12 @@ class ClusterPulls:
         """Make one attempt. Between attempts, a pull holds no slot and no layer, because other pulls need them."""
         async with self._limiter:
             log.info("pulling image", image=reference)
-            config, layers = await pull.download.run(self._store.free_space)
-            image = await self._store.import_pulled(key, config, layers)
+            config, layers = await pull.download.run(self.store.free_space)
+            image = await self.store.import_pulled(key, config, layers)
         name, registry_digest = split_pin(reference)
         has_tag = ":" in name.rpartition("/")[2]
         if has_tag:
-            await self._publish_name(image, str(parse_image_name(name)), registry_digest)
+            await self.publish_name(image, str(parse_image_name(name)), registry_digest)
         return PullState(image.digest, image.size_bytes, image.stop_signal)
 
 

@@ -14,6 +14,7 @@ import socket
 from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 from contextlib import ExitStack, asynccontextmanager, suppress
+from dataclasses import dataclass
 from ipaddress import ip_address
 
 import trio
@@ -161,6 +162,7 @@ class DnsServer(ABC):
                 nursery.start_soon(reply, message)
 
 
+@dataclass(eq=False)
 class Resolver(DnsServer):
     """The DNS server for this node's containers.
 
@@ -169,23 +171,15 @@ class Resolver(DnsServer):
     `refresh` updates the tasks for a query. `task_at` returns the task on any node that has an address.
     """
 
-    def __init__(
-        self,
-        requester_at: Callable[[str], Requester | None],
-        tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]],
-        upstream: Callable[[], Sequence[str]],
-        services: ServiceNames,
-        previous: ServiceNames | None = None,
-        refresh: Callable[[NameQuery, Requester], Awaitable[None]] | None = None,
-        task_at: Callable[[str], TaskAddresses | None] = lambda _address: None,
-    ) -> None:
-        self._task_at = task_at
-        self._refresh = refresh
-        self._previous = previous
-        self._services = services
-        self._requester_at = requester_at
-        self._tasks_of = tasks_of
-        self._upstream = upstream
+    requester_at: Callable[[str], Requester | None]
+    tasks_of: Callable[[NameQuery], Iterable[TaskAddresses]]
+    upstream: Callable[[], Sequence[str]]
+    services: ServiceNames
+    previous: ServiceNames | None = None
+    refresh: Callable[[NameQuery, Requester], Awaitable[None]] | None = None
+    task_at: Callable[[str], TaskAddresses | None] = lambda _address: None
+
+    def __post_init__(self) -> None:
         self._queries = FairSlots(QUERIES_MAX, QUERIES_PER_CONTAINER_MAX)
         self._streams = FairSlots(STREAMS_MAX, STREAMS_PER_CONTAINER_MAX)
         self._forwarder = Forwarder()
@@ -194,7 +188,7 @@ class Resolver(DnsServer):
         """Return the response to a query, or None if the query is malformed, has an unknown source or exceeds the
         limits.
         """
-        requester = self._requester_at(source)
+        requester = self.requester_at(source)
         question = messages.parse(message)
         if requester is None or question is None:
             return None
@@ -239,7 +233,7 @@ class Resolver(DnsServer):
     def _resolve_address(self, question: Question, requester: Requester) -> bytes | None:
         """Answer a PTR query for a task's address. Otherwise return None."""
         address = messages.reverse_address(question)
-        task = self._task_at(address) if address else None
+        task = self.task_at(address) if address else None
         if task is None:
             return None
         if task.owner != requester.owner:
@@ -247,12 +241,12 @@ class Resolver(DnsServer):
         return messages.build_ptr_response(question, f"job{task.job}-{task.index}.{DOMAIN}")
 
     def _services_for(self, query: ServiceQuery | None, requester: Requester) -> ServiceNames:
-        previous = self._previous
-        if query is None or previous is None or self._services.is_ready:
-            return self._services
+        previous = self.previous
+        if query is None or previous is None or self.services.is_ready:
+            return self.services
         if previous.exists(previous.qualify(query, requester), requester.owner):
             return previous
-        return self._services
+        return self.services
 
     async def _resolve_service(self, question: Question, requester: Requester, bytes_max: int) -> bytes:
         query = parse_service(question.name)
@@ -276,22 +270,22 @@ class Resolver(DnsServer):
         deadline = trio.current_time() + (WAIT_S if requester.may_exist_soon(query) else 0.0)
         refresh_deadline = trio.current_time() + WAIT_S
         while True:
-            if self._refresh is not None:
+            if self.refresh is not None:
                 with trio.move_on_at(refresh_deadline):
-                    await self._refresh(query, requester)
-            addresses = find(query, requester.owner, self._tasks_of(query))
+                    await self.refresh(query, requester)
+            addresses = find(query, requester.owner, self.tasks_of(query))
             if addresses or trio.current_time() >= deadline:
                 return addresses
             await trio.sleep(POLL_S)
 
     async def _forward(self, question: Question, message: bytes, requester: Requester, bytes_max: int) -> bytes:
-        upstream = [] if requester.internal else self._upstream()  # A query could carry data to the outside.
+        upstream = [] if requester.internal else self.upstream()  # A query could carry data to the outside.
         response = await self._forwarder.forward(upstream, message, tcp=bytes_max > messages.DATAGRAM_BYTES_MAX)
         code = messages.SERVER_FAILED if upstream else messages.REFUSED
         return response or messages.build_response(question, code)
 
     async def _handle_stream(self, stream: trio.SocketStream, source: str) -> None:
-        requester = self._requester_at(source)
+        requester = self.requester_at(source)
         if requester is None:
             return
         scope = trio.CancelScope()

@@ -8,6 +8,7 @@ import random
 import socket
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import KW_ONLY, dataclass
 from itertools import islice
 
 from msgspec.structs import replace
@@ -36,37 +37,30 @@ ExpandName = Callable[[str, str], str]
 """Returns the full name of the service to which a local container refers by a name, or "" if there is none."""
 
 
+@dataclass(eq=False)
 class ServiceNames:
     """Resolves service names on the node `me`.
 
     `routed` means that remote containers are reachable at their own addresses.
     """
 
-    def __init__(
-        self,
-        me: str,
-        services_named: ServicesNamed,
-        address_of: AddressOf,
-        expand_name: ExpandName = lambda container, name: name,
-        *,
-        routed: bool = True,
-    ) -> None:
-        self._me = me
-        self._services_named = services_named
-        self._address_of = address_of
-        self._routed = routed
-        self._expand_name = expand_name
+    me: str
+    services_named: ServicesNamed
+    address_of: AddressOf
+    expand_name: ExpandName = lambda container, name: name
+    _: KW_ONLY
+    routed: bool = True
 
     @property
     def is_ready(self) -> bool:
         """Whether the agent has received the list of services since it started."""
-        return self._services_named("") is not None
+        return self.services_named("") is not None
 
     def qualify(self, query: ServiceQuery, requester: Requester) -> ServiceQuery:
         """Return the query with the full service name. Within a project, services can be addressed by short names."""
         if query.owner not in (None, dns_name(requester.owner)):
             return query
-        return replace(query, name=self._expand_name(requester.container, query.name))
+        return replace(query, name=self.expand_name(requester.container, query.name))
 
     def exists(self, query: ServiceQuery, requester_owner: str) -> bool:
         return any(True for _ in self._matching(query, requester_owner))
@@ -75,7 +69,7 @@ class ServiceNames:
         """Return the service's virtual address, or an instance's addresses if the query names one instance."""
         if query.job:
             return self.instance_addresses(query, requester_owner)
-        return [self._address_of(service_key(owner, query.name)) for owner, _ in self._matching(query, requester_owner)]
+        return [self.address_of(service_key(owner, query.name)) for owner, _ in self._matching(query, requester_owner)]
 
     def instance_addresses(self, query: ServiceQuery, requester_owner: str) -> list[str]:
         """Return the addresses at which the requester can reach the ready instances that the query selects."""
@@ -103,7 +97,7 @@ class ServiceNames:
 
         Several users can have the same DNS name. The requester takes precedence, then the user with exactly that name.
         """
-        services = dict(self._services_named(query.name) or ())
+        services = dict(self.services_named(query.name) or ())
         if query.owner in (None, dns_name(requester_owner)):
             owner = requester_owner
         else:
@@ -118,8 +112,8 @@ class ServiceNames:
         """Yield one address per IP version from the first interface, since the requester may not be in other
         networks.
         """
-        is_remote = node != self._me
-        if is_remote and not self._routed:
+        is_remote = node != self.me
+        if is_remote and not self.routed:
             addresses = [port.address for port in instance.ports]
         else:
             addresses = list(instance.addresses)
@@ -131,8 +125,8 @@ class ServiceNames:
     def _addresses_by_port(self, query: ServiceQuery, node: str, instance: Instance) -> dict[int, list[str]]:
         by_port: dict[int, list[str]] = {}
         wanted = _ports(query, instance)
-        for (protocol, port), (address, backend_port) in backends_of(instance, is_local=node == self._me):
-            if (protocol, port) in wanted and (node == self._me or has_route_to(address)):
+        for (protocol, port), (address, backend_port) in backends_of(instance, is_local=node == self.me):
+            if (protocol, port) in wanted and (node == self.me or has_route_to(address)):
                 by_port.setdefault(backend_port, []).append(address)
         return by_port
 

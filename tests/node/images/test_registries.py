@@ -458,7 +458,7 @@ async def test_layer_cache_stays_within_its_limits(tmp_path: Path, registry: Doc
         if limit == "cache":
             store.blob_bytes_max = 1_000_000
         else:
-            store.space._bytes_max = 4_000_000
+            store.space.bytes_max = 4_000_000
         await nodes["n1"].registries.allow(Registry(registry.host, plain_http=True), None)
         await nodes["n1"].pull(f"{registry.host}/team/app:1.2")
         await until(lambda: not store.blobs.path(digest(LAYERS[0])).exists())

@@ -7,6 +7,7 @@ decides which task to stop.
 import os
 from collections import Counter
 from collections.abc import Callable, Mapping
+from dataclasses import KW_ONLY, dataclass
 from math import inf
 from pathlib import Path
 from typing import NamedTuple
@@ -99,38 +100,30 @@ class _Space(NamedTuple):
     minimum: int
 
 
+@dataclass(eq=False)
 class DiskWatch:
     """Monitors the disk that holds `directory`. `low_bytes` is the amount that should remain free.
 
     If it is 0, tasks are not measured, and only logs are deleted.
+
+    `work` holds the tasks' work directories, which count toward their usage. `volumes` holds user volumes.
+
+    `output` has the logs of finished tasks. With less than `reserve_bytes` free, the node refuses new work.
     """
 
-    def __init__(
-        self,
-        runtime: Runtime,
-        directory: Path,
-        low_bytes: int,
-        statvfs: Callable[[Path], os.statvfs_result] = os.statvfs,
-        *,
-        work: Path | None = None,
-        volumes: Path | None = None,
-        output: OutputStore | None = None,
-        reserve_bytes: int = 0,
-    ) -> None:
-        """`work` holds the tasks' work directories, which count toward their usage. `volumes` holds user volumes.
+    runtime: Runtime
+    directory: Path
+    low_bytes: int
+    statvfs: Callable[[Path], os.statvfs_result] = os.statvfs
+    _: KW_ONLY
+    work: Path | None = None
+    volumes: Path | None = None
+    output: OutputStore | None = None
+    reserve_bytes: int = 0
 
-        `output` has the logs of finished tasks. With less than `reserve_bytes` free, the node refuses new work.
-        """
-        self._output = output
-        self._reserve_bytes = reserve_bytes
+    def __post_init__(self) -> None:
         self._growth: dict[bool, DiskGrowth] = {}
         """The growth in bytes (False) and in files (True)."""
-        self._work = work
-        self._volumes = volumes
-        self._runtime = runtime
-        self._directory = directory
-        self._low_bytes = low_bytes
-        self._statvfs = statvfs
         self._is_low = trio.Event()
 
     async def run(self, post: Callable[[Event], None]) -> None:
@@ -151,20 +144,20 @@ class DiskWatch:
 
     async def _follow_volumes(self, post: Callable[[Event], None]) -> None:
         """Report the growth of volumes for as long as the disk is low. They are scanned only if it loses space."""
-        shortage = self._shortage(self._statvfs(self._directory))
-        if shortage is None or self._volumes is None or not _is_on_disk_of(self._volumes, self._directory):
+        shortage = self._shortage(self.statvfs(self.directory))
+        if shortage is None or self.volumes is None or not _is_on_disk_of(self.volumes, self.directory):
             return
-        meter = GrowthMeter(self._volumes, files=shortage.counts_files)
+        meter = GrowthMeter(self.volumes, files=shortage.counts_files)
         free_at_scan = inf
-        first_written = Counter(await self._runtime.meter.written_bytes())
+        first_written = Counter(await self.runtime.meter.written_bytes())
         while True:
-            current = self._shortage(self._statvfs(self._directory))
+            current = self._shortage(self.statvfs(self.directory))
             if current is None or current.counts_files != shortage.counts_files:
                 return
             if current.free < REMEASURE_SHARE * free_at_scan:
                 free_at_scan = current.free
                 volumes = await meter.measure()
-                written = Counter(await self._runtime.meter.written_bytes()) - first_written
+                written = Counter(await self.runtime.meter.written_bytes()) - first_written
                 post(replace(current, volumes=volumes, written=_by_id(written)))
             free_at_scan = max(free_at_scan, current.free)
             await trio.sleep(POLL_INTERVAL_S)
@@ -174,7 +167,7 @@ class DiskWatch:
             started_s = trio.current_time()
             try:
                 await self._delete_old_logs()
-                disk = self._statvfs(self._directory)
+                disk = self.statvfs(self.directory)
                 pause_s = await self._poll(disk, post)
                 if pause_s >= IDLE_S:
                     await aligned_sleep(pause_s)
@@ -191,7 +184,7 @@ class DiskWatch:
         with trio.move_on_after(max(POLL_INTERVAL_S, PAUSE_FACTOR * (trio.current_time() - started_s))):
             while True:
                 await trio.sleep(POLL_INTERVAL_S)
-                disk = self._statvfs(self._directory)
+                disk = self.statvfs(self.directory)
                 if (
                     disk.f_bavail < REMEASURE_SHARE * before.f_bavail
                     or disk.f_favail < REMEASURE_SHARE * before.f_favail
@@ -199,25 +192,25 @@ class DiskWatch:
                     return
 
     async def _delete_old_logs(self) -> None:
-        if self._output is None or not self._output.can_free_space or not self._needs_space():
+        if self.output is None or not self.output.can_free_space or not self._needs_space():
             return
-        before = self._statvfs(self._directory)
-        count = await trio.to_thread.run_sync(self._output.free_space, self._needs_space)
+        before = self.statvfs(self.directory)
+        count = await trio.to_thread.run_sync(self.output.free_space, self._needs_space)
         log.info("deleted the oldest logs of finished tasks, because the disk is low on space", attempts=count)
-        after = self._statvfs(self._directory)
+        after = self.statvfs(self.directory)
         for files, growth in self._growth.items():
             growth.add_freed(max(0, self._space(after, files=files).free - self._space(before, files=files).free))
 
     def _needs_space(self) -> bool:
-        disk = self._statvfs(self._directory)
-        return self._shortage(disk) is not None or disk.f_bavail * disk.f_frsize < RESERVE_MARGIN * self._reserve_bytes
+        disk = self.statvfs(self.directory)
+        return self._shortage(disk) is not None or disk.f_bavail * disk.f_frsize < RESERVE_MARGIN * self.reserve_bytes
 
     async def _poll(self, disk: os.statvfs_result, post: Callable[[Event], None]) -> float:
         """Measure the containers if free space is low or has changed much.
 
         Return 0 after a measurement, and otherwise the earliest time, in seconds, at which free space could be low.
         """
-        if not self._low_bytes:
+        if not self.low_bytes:
             return IDLE_S
         if shortage := self._shortage(disk):
             self._is_low.set()
@@ -239,7 +232,7 @@ class DiskWatch:
         """Return the usage of each task, and update the growth."""
         before = self._space(disk, files=files)
         tasks = _by_id(await self._usage(files=files))
-        after = self._space(self._statvfs(self._directory), files=files)
+        after = self._space(self.statvfs(self.directory), files=files)
         self._growth_of(before, files=files).update(dict(tasks), before.free, after.free, before.minimum)
         return tasks
 
@@ -250,7 +243,7 @@ class DiskWatch:
         if files:
             return _Space(disk.f_files, disk.f_favail, min(LOW_FILES, disk.f_files // THRESHOLD_DIVISOR))
         capacity = disk.f_blocks * disk.f_frsize
-        return _Space(capacity, disk.f_bavail * disk.f_frsize, min(self._low_bytes, capacity // THRESHOLD_DIVISOR))
+        return _Space(capacity, disk.f_bavail * disk.f_frsize, min(self.low_bytes, capacity // THRESHOLD_DIVISOR))
 
     def _shortage(self, disk: os.statvfs_result) -> DiskMeasured | None:
         for files in (False, True):
@@ -260,9 +253,9 @@ class DiskWatch:
         return None
 
     async def _usage(self, *, files: bool) -> Mapping[str, int]:
-        amounts = Counter(await self._runtime.meter.disk_usage(files=files))
-        if self._work is not None:
-            amounts.update(await usage_by_directory(self._work, files=files))
+        amounts = Counter(await self.runtime.meter.disk_usage(files=files))
+        if self.work is not None:
+            amounts.update(await usage_by_directory(self.work, files=files))
         return amounts
 
 

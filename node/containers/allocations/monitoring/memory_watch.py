@@ -8,6 +8,7 @@ agent. `scheduler/executor/memory_guard.py` makes the decisions.
 import errno
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import KW_ONLY, dataclass
 from pathlib import Path
 
 import trio
@@ -41,6 +42,7 @@ PRESSURE = Path("/proc/pressure/memory")
 log = logs.get("memory")
 
 
+@dataclass(eq=False)
 class MemoryWatch:
     """Monitors one node's memory.
 
@@ -48,20 +50,14 @@ class MemoryWatch:
     returns a running container's current spec. `compresses` is `resources.compress_frozen_sites`.
     """
 
-    def __init__(
-        self,
-        throttler: Throttler,
-        total_bytes: int,
-        available_bytes: Callable[[], int],
-        spec: Callable[[str], ContainerSpec | None],
-        *,
-        compresses: bool = True,
-    ) -> None:
-        self._compresses = compresses
-        self._throttler = throttler
-        self._total_bytes = total_bytes
-        self._available_bytes = available_bytes
-        self._spec = spec
+    throttler: Throttler
+    total_bytes: int
+    available_bytes: Callable[[], int]
+    spec: Callable[[str], ContainerSpec | None]
+    _: KW_ONLY
+    compresses: bool = True
+
+    def __post_init__(self) -> None:
         self._last_report: tuple[float, int, Sequence[AllocationId]] | None = None
         self._nursery: trio.Nursery | None = None
         self._caps: dict[AllocationId, CapMemory] = {}
@@ -103,9 +99,9 @@ class MemoryWatch:
         cgroup v1 would refuse the limit then, and v2 would kill tasks of the kernel's choice.
         """
         try:
-            if self._throttler.used_bytes() >= self._total_bytes:
+            if self.throttler.used_bytes() >= self.total_bytes:
                 return False
-            self._throttler.set_total_limit(self._total_bytes)
+            self.throttler.set_total_limit(self.total_bytes)
         except OSError as error:
             if error.errno in (errno.EBUSY, errno.EINTR):
                 return False
@@ -146,7 +142,7 @@ class MemoryWatch:
         """Return the number of a container's OOM kills since the last call, or 0 at the first one."""
         before = self._kills.pop(id_, None)
         try:
-            self._kills[id_] = self._throttler.oom_kills(str(id_))
+            self._kills[id_] = self.throttler.oom_kills(str(id_))
         except OSError, ValueError:
             return 0  # It has exited, and its result reports any kill.
         return 0 if before is None else self._kills[id_] - before
@@ -156,7 +152,7 @@ class MemoryWatch:
         for number, id_ in enumerate(list(self._kills), start=1):
             if number % TASKS_PER_CHECKPOINT == 0:
                 await self._pause()
-            if self._spec(str(id_)) is None:
+            if self.spec(str(id_)) is None:
                 self._kills.pop(id_, None)
             elif id_ in self._kills and (count := self._new_kills(id_)) > 0:
                 killed.append((id_, count))
@@ -165,29 +161,29 @@ class MemoryWatch:
     async def _swap_out(self, action: SwapOut) -> None:
         for id_ in action.ids:
             try:
-                await trio.to_thread.run_sync(self._throttler.swap_out, str(id_), abandon_on_cancel=True)
+                await trio.to_thread.run_sync(self.throttler.swap_out, str(id_), abandon_on_cancel=True)
             except (OSError, CgroupError) as error:
                 log.debug("cannot swap out a container", container=str(id_), why=str(error))
         self._swapping -= 1
 
     def _apply(self, action: CapMemory | SetCpuWeight) -> None:
-        spec = self._spec(str(action.id))
+        spec = self.spec(str(action.id))
         if spec is None:
             return
         try:
             if isinstance(action, CapMemory):
-                self._throttler.cap(spec, action.size_bytes, firm=action.hard)
+                self.throttler.cap(spec, action.size_bytes, firm=action.hard)
             else:
-                self._throttler.scale_weight(spec, action.permille)
+                self.throttler.scale_weight(spec, action.permille)
         except (OSError, CgroupError) as error:
             log.debug("cannot throttle a container", container=spec.name, why=str(error))
 
     async def _poll(self, ids: Sequence[AllocationId]) -> MemoryMeasured | None:
-        free = min(self._total_bytes - self._throttler.used_bytes(), self._available_bytes())
+        free = min(self.total_bytes - self.throttler.used_bytes(), self.available_bytes())
         now = trio.current_time()
         if self._last_report is not None:
             reported_s, reported_free, reported_ids = self._last_report
-            is_low = free < self._total_bytes * FREE_MEMORY_MIN
+            is_low = free < self.total_bytes * FREE_MEMORY_MIN
             is_recent = now - reported_s < REPORT_INTERVAL_S and reported_ids == ids
             if is_recent and not is_low and abs(free - reported_free) < reported_free // (CHANGE_DIVISOR * len(ids)):
                 return None
@@ -197,27 +193,27 @@ class MemoryWatch:
             if number % TASKS_PER_CHECKPOINT == 0:
                 await self._pause()
             try:
-                tasks.append((id_, self._throttler.needed_bytes(str(id_))))
+                tasks.append((id_, self.throttler.needed_bytes(str(id_))))
                 await self._enforce_limit(id_)
             except OSError, ValueError:
                 continue  # it has just exited
-        swap = self._throttler.swap()
+        swap = self.throttler.swap()
         killed = await self._poll_kills()
         return MemoryMeasured(
             free_bytes=max(0, free),
             tasks=tuple(tasks),
             stalled=_stall_fraction(),
             swap_free_bytes=swap.free_bytes,
-            compressible_bytes=swap.compressible_bytes if self._compresses else 0,
+            compressible_bytes=swap.compressible_bytes if self.compresses else 0,
             swapping=self._swapping > 0,
             killed=killed,
         )
 
     async def _enforce_limit(self, id_: AllocationId) -> None:
         """Count the swapped pages of a site that was frozen earlier against its limit."""
-        spec = self._spec(str(id_))
-        if spec is not None and self._throttler.exceeds_limit(spec):
-            await trio.to_thread.run_sync(self._throttler.enforce_limit, spec, abandon_on_cancel=True)
+        spec = self.spec(str(id_))
+        if spec is not None and self.throttler.exceeds_limit(spec):
+            await trio.to_thread.run_sync(self.throttler.enforce_limit, spec, abandon_on_cancel=True)
 
     async def _pause(self) -> None:
         paused_s = time.thread_time()

@@ -89,6 +89,7 @@ class _Run:
         return f"{self.journal.work.id}.{worker}"
 
 
+@dataclass(eq=False)
 class RangeRunner:
     """Runs the ranges of one node.
 
@@ -96,29 +97,23 @@ class RangeRunner:
     `remove_soon` removes a container in the background.
     """
 
-    def __init__(
-        self,
-        services: RunnerServices,
-        on_long_running: Callable[[ContainerSpec], None],
-        remove_soon: Callable[[str], None],
-        post: Callable[[RangeProgressed], None],
-        nursery: trio.Nursery,
-    ) -> None:
-        self._services = services
-        self._on_long_running = on_long_running
-        self._remove_soon = remove_soon
-        self._post = post
-        self._nursery = nursery
+    services: RunnerServices
+    on_long_running: Callable[[ContainerSpec], None]
+    remove_soon: Callable[[str], None]
+    post: Callable[[RangeProgressed], None]
+    nursery: trio.Nursery
+
+    def __post_init__(self) -> None:
         self._runs: dict[RangeId, _Run] = {}
         self._start_rates: dict[int, float] = {}
         """The containers per second that each job's last range started here. The most recent job is last."""
 
     @property
     def _workers(self) -> Workers:
-        return self._services.runtime.workers
+        return self.services.runtime.workers
 
     def _journal(self, work: TaskRange) -> RangeJournal:
-        return RangeJournal(work, self._services)
+        return RangeJournal(work, self.services)
 
     async def recover(self, *, restarted: bool) -> list[RangeProgressed]:
         """Stop the previous agent's ranges and return their progress. Call this before recovering containers.
@@ -145,7 +140,7 @@ class RangeRunner:
         journal = self._journal(work)
         run = _Run(journal, self._workers, keep=len(journal.indices), slots=work.slots)
         self._runs[work.id] = run
-        self._nursery.start_soon(self._run, run)
+        self.nursery.start_soon(self._run, run)
 
     def owners(self) -> set[str]:
         return {run.journal.work.owner for run in self._runs.values()}
@@ -162,7 +157,7 @@ class RangeRunner:
         run = self._runs.pop(id_, None)
         if run is not None:
             for digest in run.images:
-                self._services.images.store.release(digest, str(id_))
+                self.services.images.store.release(digest, str(id_))
         try:
             self._workers.directory(str(id_)).discard()
         except OSError as error:
@@ -197,7 +192,7 @@ class RangeRunner:
         for worker in run.active:
             self._leave(run, run.name(worker), clean=False)
         for worker in run.journal.worker_limits:  # includes the workers whose setup was interrupted
-            self._services.limiter.release_worker(run.name(worker))
+            self.services.limiter.release_worker(run.name(worker))
         if run.slots:
             _stop_range(run.journal.directory)
             run.journal.close(certain=certain)
@@ -207,15 +202,15 @@ class RangeRunner:
 
     async def _build_common_spec(self, run: _Run) -> ContainerSpec:
         work = run.journal.work
-        runtime = self._services.runtime
-        images = self._services.images
-        if self._services.hooks is not None and self._services.hooks.apply_to(work.spec):
+        runtime = self.services.runtime
+        images = self.services.images
+        if self.services.hooks is not None and self.services.hooks.apply_to(work.spec):
             raise NeedsIndividualStart("this node runs a prolog or an epilog for each task")
         if work.spec.image_digest and "rootfs" in runtime.features:
             run.images = await images.acquire(split_stack(work.spec.image_digest), str(work.id))
         first = work.allocation(run.journal.indices[0])
-        spec = await allocation_spec(self._services, first, images.stack(run.images) if run.images else None)
-        self._services.grants.forget(spec.name)  # a task with secrets cannot share a container and is returned
+        spec = await allocation_spec(self.services, first, images.stack(run.images) if run.images else None)
+        self.services.grants.forget(spec.name)  # a task with secrets cannot share a container and is returned
         if exceeds_buffers(spec):
             raise NeedsIndividualStart("the environment and the arguments are too large for a worker")
         if missing := missing_features(spec, runtime.features):
@@ -226,14 +221,14 @@ class RangeRunner:
         journal = run.journal
         tasks: list[Iterable[str]]
         if self._workers.needs_template(common):
-            run.containers = TaskContainers(self._services, journal.work, self._remove_soon)
+            run.containers = TaskContainers(self.services, journal.work, self.remove_soon)
             # Preparing a task takes time and an address, so only the tasks that are likely to start are prepared.
             rate = self._start_rates.get(journal.work.id.job, run.slots / RANGE_S)
             expected = max(run.slots, round(2 * rate * journal.work.duration_s))
             run.environment, tasks = await run.containers.prepare(common, journal.indices[: min(run.keep, expected)])
             journal.returns_failed_starts = True
         else:
-            tasks = [task_fields(common, journal.work, index, self._services.host) for index in journal.indices]
+            tasks = [task_fields(common, journal.work, index, self.services.host) for index in journal.indices]
         run.keep = min(run.keep, journal.directory.fill(common, run.environment.files(common), tasks))
 
     def _remember_rate(self, job: int, run: _Run) -> None:
@@ -266,7 +261,7 @@ class RangeRunner:
         """Start these workers once they have an environment, unless the range is finished by then."""
         name = run.name(workers.start)
         try:
-            spec = self._services.limiter.dedicate(replace(common, name=name), run.journal.work.spec)
+            spec = self.services.limiter.dedicate(replace(common, name=name), run.journal.work.spec)
             run.journal.worker_limits[workers.start] = spec.limits
             directives = await run.environment.enter(spec)
             if run.is_expired:
@@ -286,7 +281,7 @@ class RangeRunner:
         finally:
             run.waiting.difference_update(workers)
         run.active.update(workers)
-        self._nursery.start_soon(_reap, spawned)
+        self.nursery.start_soon(_reap, spawned)
         await spawned.started()
         run.exited.extend(workers)
         run.changed.set()
@@ -323,8 +318,8 @@ class RangeRunner:
             elif entry.step is JournalStep.LASTS:
                 spec = run.journal.long_running.pop(entry.place)
                 run.environment.hand_over(name, spec.name)
-                self._services.limiter.release_worker(name, spec.name)
-                self._on_long_running(spec)
+                self.services.limiter.release_worker(name, spec.name)
+                self.on_long_running(spec)
                 long_running += 1
             else:
                 if entry.step is JournalStep.BEGAN:
@@ -337,7 +332,7 @@ class RangeRunner:
 
     def _leave(self, run: _Run, worker: str, *, clean: bool) -> None:
         run.environment.leave(worker, clean=clean)
-        self._services.limiter.release_worker(worker)
+        self.services.limiter.release_worker(worker)
 
     async def _report(self, run: _Run, slots: int) -> None:
         progress = run.journal.take_progress(slots, run.cause)
@@ -348,7 +343,7 @@ class RangeRunner:
             if not slots:
                 self._remember_rate(progress.id.job, run)
         if slots != previous_slots or progress.indices():
-            self._post(RangeProgressed(run.journal.work.home, progress))
+            self.post(RangeProgressed(run.journal.work.home, progress))
 
 
 def _stop_range(directory: RangeDirectory) -> bool:

@@ -7,7 +7,7 @@ other core is left. Changes are serialized by a lock.
 
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable
-from dataclasses import replace
+from dataclasses import KW_ONLY, dataclass, replace
 
 import msgspec
 import trio
@@ -38,6 +38,7 @@ class _Running(msgspec.Struct):
     requested: Limits
 
 
+@dataclass(eq=False)
 class Limiter:
     """Manages the limits of one node's containers.
 
@@ -46,24 +47,16 @@ class Limiter:
     `dedicated` is None if batch scripts do not get dedicated cores. `cpu_milli` is the node's allocatable CPU.
     """
 
-    def __init__(
-        self,
-        policy: LimitPolicy,
-        pool: CorePool | None,
-        features: frozenset[Feature],
-        update: Callable[[ContainerSpec], Awaitable[None]],
-        *,
-        swaps: bool = False,
-        dedicated: DedicatedCores | None = None,
-        cpu_milli: int = 0,
-    ) -> None:
-        self._policy = policy
-        self._pool = pool
-        self._features = features
-        self._update = update
-        self._swaps = swaps
-        self._dedicated = dedicated
-        self._cpu_milli = cpu_milli
+    policy: LimitPolicy
+    pool: CorePool | None
+    features: frozenset[Feature]
+    update: Callable[[ContainerSpec], Awaitable[None]]
+    _: KW_ONLY
+    swaps: bool = False
+    dedicated: DedicatedCores | None = None
+    cpu_milli: int = 0
+
+    def __post_init__(self) -> None:
         self._running: dict[str, _Running] = {}
         self._lock = trio.Lock()
 
@@ -72,7 +65,7 @@ class Limiter:
 
         Raises NodeError or HostError.
         """
-        if self._pool is None and not requested.exclusive_cores:
+        if self.pool is None and not requested.exclusive_cores:
             limits = self._limits(spec, requested)
             return spec if limits == spec.limits else replace(spec, limits=limits)
         async with self._lock:
@@ -107,51 +100,51 @@ class Limiter:
 
     def release_worker(self, worker: str, successor: str = "") -> None:
         """Release the dedicated cores of a range's worker, or pass them on to its long-running task `successor`."""
-        if self._dedicated is not None and successor:
-            self._dedicated.transfer(worker, successor)
-        elif self._dedicated is not None:
-            self._dedicated.release(worker)
+        if self.dedicated is not None and successor:
+            self.dedicated.transfer(worker, successor)
+        elif self.dedicated is not None:
+            self.dedicated.release(worker)
 
     def _core_request(self, spec: ContainerSpec, job: JobSpec) -> CoreRequest | None:
-        if self._dedicated is None:
+        if self.dedicated is None:
             return None
-        return core_request(job, spec, self._cpu_milli)
+        return core_request(job, spec, self.cpu_milli)
 
     def _assign(self, spec: ContainerSpec, job: JobSpec, current: tuple[int, ...] = ()) -> tuple[int, ...]:
-        if self._dedicated is None or self._pool is None:
+        if self.dedicated is None or self.pool is None:
             return ()
         request = self._core_request(spec, job)
         if request is None:
-            self._dedicated.release(spec.name)
+            self.dedicated.release(spec.name)
             return ()
-        exclusive = {core for cores in self._pool.holders().values() for core in cores}
-        self._dedicated.assign(spec.name, request, current=current, avoided=exclusive)
+        exclusive = {core for cores in self.pool.holders().values() for core in cores}
+        self.dedicated.assign(spec.name, request, current=current, avoided=exclusive)
         return self._available_cores(spec.name)
 
     async def started(self, spec: ContainerSpec, requested: Limits) -> None:
         """Register a started or recovered container, so that later changes to the shared cores apply to it."""
-        if self._pool is None:
+        if self.pool is None:
             self._running[spec.name] = _Running(spec, requested)
             return
         async with self._lock:
             self._running[spec.name] = _Running(spec, requested)
-            has_cores = self._dedicated is not None and self._dedicated.of(spec.name)
+            has_cores = self.dedicated is not None and self.dedicated.of(spec.name)
             await self._update_shared_cores(tuple(self._running) if has_cores else (spec.name,))
 
     async def ended(self, name: str) -> None:
         """Unregister an exited container, and return its cores to the shared set. This call is idempotent."""
         self._running.pop(name, None)
-        if self._dedicated is not None and self._dedicated.release(name):
+        if self.dedicated is not None and self.dedicated.release(name):
             async with self._lock:
                 await self._update_shared_cores(tuple(self._running))
-        if self._pool is not None and name in self._pool.holders():
+        if self.pool is not None and name in self.pool.holders():
             async with self._lock:
-                await trio.to_thread.run_sync(self._pool.release, name)
+                await trio.to_thread.run_sync(self.pool.release, name)
                 await self._update_shared_cores(tuple(self._running))
 
     async def keep_only(self, names: Iterable[str]) -> None:
         """Release the cores of all other containers. Call this method after a restart."""
-        held = set() if self._pool is None else set(self._pool.holders())
+        held = set() if self.pool is None else set(self.pool.holders())
         for name in held - set(names):
             await self.ended(name)
 
@@ -173,7 +166,7 @@ class Limiter:
                 limits = self._with_visible_cores(spec, limits, requested)
             await self._apply(running, replace(spec, limits=limits))
             running.requested = requested
-            if self._dedicated is not None:
+            if self.dedicated is not None:
                 await self._update_shared_cores(tuple(self._running))
 
     def spec(self, name: str) -> ContainerSpec | None:
@@ -183,41 +176,41 @@ class Limiter:
     # --- Helpers, called with the lock held
 
     def _limits(self, spec: ContainerSpec, requested: Limits) -> AdditionalLimits:
-        limits = self._policy.limits(requested, self._features)
+        limits = self.policy.limits(requested, self.features)
         requested_paths = {device.path for device in limits.devices}
         if extra_devices := [device for device in spec.limits.devices if device.path not in requested_paths]:
             limits = replace(limits, devices=(*limits.devices, *extra_devices))
         if device_memory := spec.limits.groups.device_memory:
             limits = replace(limits, groups=replace(limits.groups, device_memory=device_memory))
-        if not self._swaps:
+        if not self.swaps:
             return limits
         swap_bytes = max(requested.swap_bytes, spec.memory_bytes)
         return replace(limits, groups=replace(limits.groups, swap_bytes=swap_bytes))
 
     async def _with_exclusive_cores(self, name: str, count: int, limits: AdditionalLimits) -> AdditionalLimits:
-        if self._pool is None:
+        if self.pool is None:
             raise NotOffered("this node has no cpuset controller")
         avoided_cores = {
             core for container in self._running.values() for core in parse_cpu_list(container.requested.cores)
         }
-        if self._dedicated is not None:
-            with_dedicated = avoided_cores | self._dedicated.used()
-            if len(set(self._pool.shared() or self._dedicated.cpus) - with_dedicated) >= count:
+        if self.dedicated is not None:
+            with_dedicated = avoided_cores | self.dedicated.used()
+            if len(set(self.pool.shared() or self.dedicated.cpus) - with_dedicated) >= count:
                 avoided_cores = with_dedicated
-        pinned = await trio.to_thread.run_sync(self._pool.acquire, name, count, avoided_cores)
+        pinned = await trio.to_thread.run_sync(self.pool.acquire, name, count, avoided_cores)
         await self._update_shared_cores(tuple(self._running))
         nodes = limits.groups.memory_nodes or pinned.memory_nodes
         return replace(limits, groups=replace(limits.groups, cores=pinned.cores, memory_nodes=nodes))
 
     def _available_cores(self, name: str) -> tuple[int, ...]:
         """Return the cores for a container that has neither exclusive nor listed cores. () means all cores."""
-        shared_cores = self._pool.shared() if self._pool is not None else ()
-        if self._dedicated is None:
+        shared_cores = self.pool.shared() if self.pool is not None else ()
+        if self.dedicated is None:
             return shared_cores
-        candidates = shared_cores or self._dedicated.cpus
-        if own_cores := self._dedicated.of(name):
+        candidates = shared_cores or self.dedicated.cpus
+        if own_cores := self.dedicated.of(name):
             return tuple(core for core in own_cores if core in candidates) or candidates
-        taken = self._dedicated.used_by(self._running)
+        taken = self.dedicated.used_by(self._running)
         free_cores = tuple(core for core in candidates if core not in taken)
         return free_cores if taken and free_cores else shared_cores
 
@@ -227,9 +220,9 @@ class Limiter:
         lxcfs cannot change the result of `nproc`, which counts the cores in the CPU affinity mask.
         """
         limits = self._with_shared_cores(spec.name, limits, requested)
-        if requested.cores or self._pool is None:
+        if requested.cores or self.pool is None:
             return limits
-        count = visible_core_count(spec, self._cpu_milli)
+        count = visible_core_count(spec, self.cpu_milli)
         if not count:
             return limits
         candidates = limits.groups.cores or tuple(usable_cores())
@@ -242,8 +235,8 @@ class Limiter:
     def _with_shared_cores(self, name: str, limits: AdditionalLimits, requested: Limits) -> AdditionalLimits:
         """Return the limits without the cores of other containers. Raises NotOffered if no core remains."""
         requested_cores = parse_cpu_list(requested.cores)
-        if requested_cores and self._pool is not None:
-            shared_cores = self._pool.shared()
+        if requested_cores and self.pool is not None:
+            shared_cores = self.pool.shared()
         else:
             shared_cores = self._available_cores(name)
         if not shared_cores and requested_cores == limits.groups.cores:
@@ -262,7 +255,7 @@ class Limiter:
         """Update the containers without exclusive cores to use the current set of shared cores."""
         for name in names:
             running = self._running.get(name)
-            if running is None or running.requested.exclusive_cores or self._pool is None:
+            if running is None or running.requested.exclusive_cores or self.pool is None:
                 continue
             limits = self._with_visible_cores(running.spec, running.spec.limits, running.requested)
             if limits == running.spec.limits:
@@ -274,7 +267,7 @@ class Limiter:
 
     async def _apply(self, running: _Running, spec: ContainerSpec) -> None:
         if spec != running.spec:
-            await self._update(spec)
+            await self.update(spec)
             running.spec = spec
 
 
