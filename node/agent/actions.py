@@ -62,8 +62,6 @@ log = logs.get("allocations")
 
 @dataclass
 class ActionHandlers:
-    """Dispatches each scheduler action to the component that executes it."""
-
     runner: AllocationRunner
     memory: MemoryWatch | None
     home: HomeService

@@ -74,7 +74,7 @@ class NodeDns:
         gateways = self._network.gateways
         try:
             sockets = await trio.to_thread.run_sync(self._take_over) or open_sockets(gateways)
-            self._network.set_dns_port(sockets[0].getsockname()[1])
+            self._network.firewall.set_dns_port(sockets[0].getsockname()[1])
         except (OSError, NetworkError) as error:
             log.error("DNS for tasks is disabled: cannot listen on the bridge", why=str(error))
             return False

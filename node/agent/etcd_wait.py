@@ -45,8 +45,6 @@ log = logs.get("agent")
 
 @dataclass
 class EtcdWait:
-    """The wait of one agent start."""
-
     local: LocalMember
     gossip: GossipService
     """Used only for queries. It does not run."""

@@ -70,7 +70,6 @@ class GapWatch:
 
 
 def check_gaps(host: HostView, config: AgentConfig, apparmor_error: str) -> Iterator[Finding]:
-    """Yield a finding for each gap."""
     # A host without a configuration is about to get one, which has other user ids.
     severity = Severity.WARNING if config == AgentConfig() else Severity.ERROR
     for gap in _find_gaps(host, config, apparmor_error):

@@ -95,7 +95,7 @@ def remove(config: AgentConfig, root: Path) -> None:
     for dns_socket in take_sockets(root / dns.DIRECTORY):
         dns_socket.close()
     routes.sync_routes({})
-    ContainerNetwork(settings, root / "network", Nftables()).remove()
+    ContainerNetwork(settings, root / "network", Nftables()).firewall.remove_table()
     docker.remove(bridge for bridge, _ in settings.networks.values())
     for bridge, range_ in settings.networks.values():
         reveal_address(bridge, range_.gateways[0])

@@ -86,7 +86,7 @@ class NodeSites:
             candidates=driver.machine.site_controllers,
             published=published,
         )
-        protect_port = network.block_gateway_port if network is not None else lambda _port: None
+        protect_port = network.firewall.block_gateway_port if network is not None else lambda _port: None
         self.gateway = NodeGateway(self._config, self.directory, self.catalogue, self.metrics, protect_port)
         self._post = driver.post
         nursery.start_soon(self.directory.uses.run)

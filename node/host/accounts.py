@@ -101,7 +101,6 @@ class Accounts:
 
 
 def account_of(uid: int) -> HostUser | None:
-    """Return the account with this uid, or None if there is none."""
     try:
         return _account(pwd.getpwuid(uid))
     except KeyError:

@@ -66,3 +66,8 @@ def read_text_or_empty(path: Path, errors: str = "replace") -> str:
         return path.read_text(errors=errors)
     except OSError:
         return ""
+
+
+def read_attribute(path: Path) -> str:
+    """Return a value from /sys or /proc, or "" if the kernel lacks it or the device does not respond."""
+    return read_text_or_empty(path).strip()

@@ -19,6 +19,7 @@ import psutil
 
 from node.base.affinity import usable_cores
 from node.host.agent_limits import AgentLimits, read_agent_limits
+from node.host.durable_file import closing_fd
 from node.host.errors import HostError
 from scheduler.model.gpus import Gpu
 from scheduler.model.report import Withdrawal
@@ -138,12 +139,6 @@ def _busy_s() -> float:
 
 def _some_avg10(path: str) -> float:
     """Return avg10 of a line like `some avg10=0.12 avg60=0.05 avg300=0.01 total=1234`."""
-    return float(_read(path).split(maxsplit=2)[1].removeprefix("avg10="))
-
-
-def _read(path: str) -> str:
-    descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-    try:
-        return os.read(descriptor, PRESSURE_FILE_BYTES).decode("ascii")
-    finally:
-        os.close(descriptor)
+    with closing_fd(os.open(path, os.O_RDONLY | os.O_CLOEXEC)) as descriptor:
+        line = os.read(descriptor, PRESSURE_FILE_BYTES).decode("ascii")
+    return float(line.split(maxsplit=2)[1].removeprefix("avg10="))

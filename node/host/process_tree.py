@@ -93,7 +93,6 @@ def _signal(pid: int, number: signal.Signals) -> None:
 
 
 def child_pids() -> set[int]:
-    """Return the pids of this process's children."""
     return set(_children("self"))
 
 

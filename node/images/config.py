@@ -13,6 +13,7 @@ import re
 import msgspec
 from msgspec.structs import replace
 
+from node.base.plain_text import is_text
 from node.images.errors import ArchiveError
 from scheduler.model.errors import InvalidSpec
 from scheduler.model.spec import health
@@ -89,9 +90,7 @@ def decode(text: bytes) -> ImageConfig:
 def validate_config(config: ImageConfig) -> ImageConfig:
     """Return the configuration unchanged. Raises ArchiveError if a container could not run with it."""
     for word in config.command:
-        _require(
-            "\0" not in word and _encodable(word), "command", word, "Arguments must be valid text without NUL bytes."
-        )
+        _require(is_text(word), "command", word, "Arguments must be valid text without NUL bytes.")
     _require(
         len(config.command) <= ARGUMENTS_MAX,
         "command",
@@ -99,13 +98,11 @@ def validate_config(config: ImageConfig) -> ImageConfig:
         f"The limit is {ARGUMENTS_MAX} arguments.",
     )
     for name, value in config.env:
-        _require(VARIABLE.fullmatch(name) and _encodable(name), "env", name, VARIABLE_EXPECTED)
-        _require(
-            "\0" not in value and _encodable(value), "env", name, "The value must be valid text without NUL bytes."
-        )
+        _require(VARIABLE.fullmatch(name) and is_text(name), "env", name, VARIABLE_EXPECTED)
+        _require(is_text(value), "env", name, "The value must be valid text without NUL bytes.")
     _require(not config.user or USER_PATTERN.fullmatch(config.user), "user", config.user, "Use USER or USER:GROUP.")
     is_valid_workdir = (
-        _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and _encodable(config.workdir)
+        _WORKDIR.fullmatch(config.workdir) and ".." not in config.workdir.split("/") and is_text(config.workdir)
     )
     _require(not config.workdir or is_valid_workdir, "workdir", config.workdir, "Use an absolute path without '..'.")
     _check_health(config)
@@ -122,14 +119,6 @@ def _check_health(config: ImageConfig) -> None:
             _require(health_check.command, "HEALTHCHECK", "no command", "The health check needs a command.")
     except InvalidSpec as error:
         raise ArchiveError(f"The image's HEALTHCHECK is invalid: {error}") from None
-
-
-def _encodable(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
 
 
 def _require(condition: object, field: str, value: str, expected: str) -> None:

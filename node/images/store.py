@@ -477,7 +477,6 @@ class ImageStore:
 
 
 async def _run_in_thread_shielded[T](work: Callable[[], T]) -> T:
-    """Run `work` in a thread, shielded from cancellation."""
     result: list[T] = []
     with trio.CancelScope(shield=True):
         result.append(await trio.to_thread.run_sync(work))

@@ -105,11 +105,8 @@ async def read_home(settings: LedgerSection, cluster: str, home: str, locator: R
     """
     if locator.etcd is None:
         return None
-    etcd = locator.client()
-    try:
+    async with locator.client() as etcd:
         rows = await read_record(etcd, home_prefix(settings.etcd_prefix, cluster, home))
-    finally:
-        await etcd.close()
     return None if rows is None else await trio.to_thread.run_sync(converted, rows)  # The host may never start again.
 
 

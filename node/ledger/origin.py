@@ -25,7 +25,6 @@ class LedgerOrigin(msgspec.Struct, frozen=True, kw_only=True):
     cluster: str = ""
 
     def row(self) -> Put:
-        """Return the row that stores the origin."""
         return Put(META, MAY_LACK_COMMITS, msgspec.json.encode(self))
 
 

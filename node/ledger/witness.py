@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any
 
 from node.base import logs
-from node.host.durable_file import sync_directory
+from node.host.durable_file import closing_fd, sync_directory
 from node.ledger.protocol import Content, Ledger, LedgerReplaced
 from scheduler.core.records import JOBS
 from scheduler.model.actions import Change, Put
@@ -88,13 +88,10 @@ class LedgerWitness:
         """
         new_path = self._path.with_name(f"{self._path.name}.new")  # a new inode per start, unlike any backup's
         new_path.unlink(missing_ok=True)
-        descriptor = os.open(new_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        try:
+        with closing_fd(os.open(new_path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)) as descriptor:
             facts = {"inode": os.fstat(descriptor).st_ino, "ledger": _inode(self._ledger), "machine": _machine_id()}
             os.write(descriptor, json.dumps(facts).encode())
             os.fsync(descriptor)
-        finally:
-            os.close(descriptor)
         new_path.replace(self._path_for(sequence))
         self._ledger_inode = _inode(self._ledger)
         self._written = sequence

@@ -97,7 +97,7 @@ class ContainerNetwork:
             self._enter_in_book(attachment)
         self.book.update_misrouted(peers)
         self._gang_nodes: set[str] = set()
-        self._firewall = Firewall(
+        self.firewall = Firewall(
             settings,
             directory,
             rule_loader,
@@ -143,11 +143,7 @@ class ContainerNetwork:
         self.make_links()
         for attachment in [*self._records.attachments.values()]:
             self._local.join_bridges(attachment)
-        self._firewall.enable_hairpins()
-
-    def load_rules(self) -> None:
-        """Reload all rules atomically. Raises NetworkError on failure."""
-        self._firewall.load_rules()
+        self.firewall.enable_hairpins()
 
     # --- containers
 
@@ -156,7 +152,7 @@ class ContainerNetwork:
 
         Raises NetworkError on failure.
         """
-        self._firewall.probe_kernel()
+        self.firewall.probe_kernel()
         wanted_names = set(wanted)
         recorded = self._records.attachments.copy()
         for attachment in recorded.values():
@@ -165,8 +161,8 @@ class ContainerNetwork:
                 self._forget(attachment.name)
             elif remaining != attachment.containers:
                 self._remove_members(attachment, set(attachment.containers) - wanted_names)
-        if not self.load_count or self._records.attachments != recorded:  # A reload can lose a packet.
-            self.load_rules()
+        if not self.firewall.load_count or self._records.attachments != recorded:  # A reload can lose a packet.
+            self.firewall.load_rules()
 
     def attach(self, allocation: Allocation, owner_mark: int) -> NetworkSpec | None:
         """Set up the network that a container requests, or return its existing one.
@@ -200,7 +196,7 @@ class ContainerNetwork:
             self._attach(allocation, allocation.spec.networking, owner_mark, add_rules=False)
             for allocation in allocations
         ]
-        self._firewall.add_rules(*attachments)
+        self.firewall.add_rules(*attachments)
         self._notify_subscribers()
         self.before_start(allocations[0])
         template = self._spec(allocations[0], attachments[0])
@@ -212,7 +208,7 @@ class ContainerNetwork:
         for attachment in attachments:
             self._forget(attachment.name)
         if attachments:
-            self._firewall.remove_rules(attachments[0].name, rules.remove_attachments(self.table, attachments))
+            self.firewall.remove_rules(attachments[0].name, rules.remove_attachments(self.firewall.table, attachments))
             self._notify_subscribers()
 
     def spec_of(self, allocation: Allocation) -> NetworkSpec | None:
@@ -275,7 +271,7 @@ class ContainerNetwork:
         self.fences.release(name)
         self._records.shrink(msgspec.structs.replace(attachment, ports=()))
         self._ports.release(port.key for port in attachment.ports)
-        self._firewall.remove_rules(name, rules.unpublish_ports(self.table, attachment))
+        self.firewall.remove_rules(name, rules.unpublish_ports(self.firewall.table, attachment))
 
     def detach(self, name: str) -> None:
         """Release all network resources of a removed container. Idempotent."""
@@ -287,7 +283,7 @@ class ContainerNetwork:
             self._notify_subscribers()
             return
         self._forget(attachment.name)
-        self._firewall.remove_rules(name, rules.remove_attachments(self.table, [attachment]))
+        self.firewall.remove_rules(name, rules.remove_attachments(self.firewall.table, [attachment]))
         self._notify_subscribers()
 
     def attachments(self) -> Mapping[str, Attachment]:
@@ -303,32 +299,25 @@ class ContainerNetwork:
     def owner_at(self, address: str) -> Attachment | None:
         return self._records.find_by_address(address)
 
-    def remove(self) -> None:
-        """Remove all rules, when the node is shut down permanently."""
-        self._firewall.remove_table()
-
     # --- the cluster
-
-    def update_cluster(self, pools: Iterable[str], hosts: Iterable[str]) -> None:
-        self._firewall.update_cluster(pools, hosts)
 
     def commit_peers(self, nodes: Iterable[str]) -> None:
         """Apply the address book's changes to the firewall, and store these peers. Raises NetworkError or OSError."""
         self._report_unknown_owners()
         for node in nodes:
             self._saved_peers.store(node, self.book.peers.get(node))
-        self._firewall.apply_book_changes()
+        self.firewall.apply_book_changes()
 
     def blocking_peer(self, source: str, destination: str) -> str | None:
         """Return the peer with which an exchange could allow a held packet."""
         local = self.owner_at(source) or self.owner_at(destination)
-        is_separated = local is not None and self._firewall.listed.refuses(local.owner, source, destination)
+        is_separated = local is not None and self.firewall.listed.refuses(local.owner, source, destination)
         return self.book.blocking_peer(source, destination, is_separated=is_separated)
 
     def update_fences(self, nodes: Iterable[str]) -> None:
         """Apply these hosts' confirmations to the firewall. Raises NetworkError on failure."""
         self.book.update_misrouted(nodes)
-        self._firewall.apply_book_changes()
+        self.firewall.apply_book_changes()
 
     def backend_ports(self) -> set[PortKey]:
         """Return the host ports that are reserved for the current and former instances of services."""
@@ -339,7 +328,7 @@ class ContainerNetwork:
         """Open the packet queue and enforce fences from now on. Raises NetworkError if the kernel has no queue."""
         try:
             queue = PacketQueue()
-            self._firewall.enable_fences(queue)
+            self.firewall.enable_fences(queue)
         except (OSError, NetworkError) as error:
             raise NetworkError(
                 f"Cannot isolate users across nodes, because the kernel cannot queue packets ({error}). Install the "
@@ -349,11 +338,8 @@ class ContainerNetwork:
 
     def check_accounts(self) -> None:
         """Filter the connections of the host's accounts from now on. Raises NetworkError, and can be repeated."""
-        self._firewall.check_accounts()
+        self.firewall.check_accounts()
         self.checks_accounts = True
-
-    def block_gateway_port(self, port: int | None) -> None:
-        self._firewall.block_gateway_port(port)
 
     def take_gang_nodes(self) -> list[str]:
         """Return the nodes of the gangs that have attached a container since the last call."""
@@ -362,31 +348,20 @@ class ContainerNetwork:
         return nodes
 
     def update_services(self, routes: Routes, addresses: AddressRoutes, standby: Set[Backend] = frozenset()) -> None:
-        self._firewall.update_services(routes, addresses, standby)
+        self.firewall.update_services(routes, addresses, standby)
 
     @property
     def has_draining_backends(self) -> bool:
-        return bool(self._firewall.draining)
+        return bool(self.firewall.draining)
 
     def update_separation(self, members: Members, *, save_as_pairs: bool) -> None:
-        self._firewall.update_separation(members, save_as_pairs=save_as_pairs)
-
-    def update_ingress(self, access: rules.IngressAccess) -> None:
-        self._firewall.update_ingress(access)
+        self.firewall.update_separation(members, save_as_pairs=save_as_pairs)
 
     # --- node properties
 
     @property
-    def table(self) -> str:
-        return self._firewall.table
-
-    @property
-    def load_count(self) -> int:
-        return self._firewall.load_count
-
-    @property
     def separated(self) -> Members:
-        return self._firewall.separation.members
+        return self.firewall.separation.members
 
     @property
     def routed(self) -> bool:
@@ -412,9 +387,6 @@ class ContainerNetwork:
         """The subnets of this node's default network, which other nodes may route to."""
         _, default_range = self._settings.networks[DEFAULT_NETWORK]
         return [str(subnet) for subnet in default_range if subnet is not None]
-
-    def set_dns_port(self, port: int) -> None:
-        self._firewall.set_dns_port(port)
 
     def labels(self) -> dict[str, str]:
         return self._local.labels()
@@ -467,7 +439,7 @@ class ContainerNetwork:
                 self.book.update_misrouted(self.book.peers)
             self._gang_nodes.update(allocation.gang_nodes)
             if add_rules:
-                self._firewall.add_rules(attachment)
+                self.firewall.add_rules(attachment)
         except NetworkError, OSError:
             self._ports.release(port.key for port in ports)
             self._forget(name)
@@ -479,7 +451,7 @@ class ContainerNetwork:
         fenced = self.fences.reserved_ports()
         purpose = port_purpose(service, published.port)
         position = self._ports.position
-        port = self._ports.allocate(protocol, published.host_port, busy_ports, self._firewall.routes, fenced, purpose)
+        port = self._ports.allocate(protocol, published.host_port, busy_ports, self.firewall.routes, fenced, purpose)
         if self._ports.position != position:
             # Gateways and other clients may still use the ports that were picked before a reboot.
             self.fences.state.next_port = (self._ports.position // PORT_BLOCK + 1) * PORT_BLOCK
@@ -535,7 +507,7 @@ class ContainerNetwork:
             raise NetworkError(f"This node has no network {network!r}.")
         pool = self._pools[network]
         host_interface = host_end(f"{self._settings.cgroup_root}/{link_owner}", index)
-        address = pool.allocate(name, time.time(), self._firewall.routed_addresses)
+        address = pool.allocate(name, time.time(), self.firewall.routed_addresses)
         # The next container with this address gets the same MAC address, so its neighbours' caches stay valid.
         mac = mac or mac_address(f"{address}/{network}")
         active_attachments = (

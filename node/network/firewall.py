@@ -138,6 +138,7 @@ class Firewall:
         self._rule_loader.run(f"{rules.remove_all(self.table)}\n{definitions}")
 
     def remove_table(self) -> None:
+        """Remove all rules, when the node is shut down permanently."""
         self._rule_loader.run(rules.remove_all(self._context.table))
 
     # --- containers

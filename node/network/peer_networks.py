@@ -253,7 +253,7 @@ class PeerNetworks:
         routed = [status for status in statuses if status.routed and self._routed]
         pools = [pool for status in routed for pool in status.pools[:POOLS_MAX]]
         try:
-            self._network.update_cluster(pools, {self._address, *(status.address for status in statuses)})
+            self._network.firewall.update_cluster(pools, {self._address, *(status.address for status in statuses)})
             if self._routed:
                 self._sync_routes({pool: status.address for status in routed for pool in status.pools[:POOLS_MAX]})
         except NetworkError as error:

@@ -61,14 +61,15 @@ def check(network: ContainerNetwork, since_s: float) -> None:
 
 def _tables(network: ContainerNetwork) -> tuple[int, int]:
     """Return the handles of the agent's two nftables tables. A missing table has the handle 0."""
-    return table_handle(FAMILY_NUMBERS["bridge"], network.table), table_handle(FAMILY_NUMBERS["inet"], network.table)
+    table = network.firewall.table
+    return table_handle(FAMILY_NUMBERS["bridge"], table), table_handle(FAMILY_NUMBERS["inet"], table)
 
 
 class NetworkRepairer:
     def __init__(self, network: ContainerNetwork, peer_networks: PeerNetworks) -> None:
         self._network = network
         self._peer_networks = peer_networks
-        self._loaded = (network.load_count, _tables(network))
+        self._loaded = (network.firewall.load_count, _tables(network))
         self._was_missing = False
         self._routes = (0, 0)
         self._routes_synced_s = self._docker_s = -inf
@@ -100,7 +101,7 @@ class NetworkRepairer:
         missing.
         """
         previous_load_count, previous_handles = self._loaded
-        load_count = self._network.load_count
+        load_count = self._network.firewall.load_count
         handles = _tables(self._network)
         self._loaded = (load_count, handles)
         replaced_externally = load_count == previous_load_count and handles != previous_handles
@@ -115,7 +116,7 @@ class NetworkRepairer:
         """
         log.warning("part of the container network is missing, restoring it", lacks=missing)
         self._network.last_missing_s = time.monotonic()
-        self._network.load_rules()
+        self._network.firewall.load_rules()
         await trio.to_thread.run_sync(self._network.restore_links)
         self._peer_networks.request_sync()
 

@@ -33,8 +33,6 @@ PARTS = Kind("operation-parts", Part, encrypted={"content": lambda part: part.op
 
 
 class Payloads:
-    """The payloads of all unfinished operations."""
-
     def __init__(self, store: Store, box: SecretBox) -> None:
         self._table = Table(store, PARTS, box)
         self._box = box

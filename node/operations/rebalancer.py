@@ -66,7 +66,6 @@ class Rebalancer:
         return await self._peers.call(self._machine.leader, DEMANDS, job, TIMEOUT_S)
 
     async def running(self) -> Operation | None:
-        """Return the rebalance that is in progress."""
         if self._unfinished() is not None:
             await self._history.store.refresh()  # It may just have finished on another node.
         return self._unfinished()

@@ -38,8 +38,6 @@ class _Connection(BufferedStream):
 
 
 class ConnectionPool:
-    """A pool of keep-alive connections to other nodes."""
-
     def __init__(self, connections_max: int = CONNECTIONS_MAX) -> None:
         self._slots = trio.Semaphore(connections_max)
         self._idle = StreamPool[str, _Connection]()

@@ -16,8 +16,6 @@ DIGEST_BYTES = 16
 
 
 class StateDigest:
-    """The digest of all kinds of replicated data on one node."""
-
     def __init__(self) -> None:
         self._sources: dict[str, Callable[[], bytes]] = {}
 

@@ -26,8 +26,6 @@ log = logs.get("volumes")
 
 
 class InstanceVolumes:
-    """The instance volumes of one node."""
-
     def __init__(self, volumes: UserVolumes) -> None:
         self._volumes = volumes
         self._used_s: dict[Path, float] = {}

@@ -170,13 +170,7 @@ class VolumeTransfers:
         """Start to create a volume on this node from the files of a backup."""
 
         async def fill(transfer: Transfer, directory: Path) -> None:
-            staged = await self._stage(owner, staging.PARTIAL + name)
-            try:
-                files = await fetch(transfer, staged)
-                await flush(files)
-                await trio.Path(files).rename(directory)
-            finally:
-                await _discard(staged)
+            await self._fetch_to(directory, owner, name, partial(fetch, transfer))
             if self._volumes.has_directory(owner, name):
                 raise Conflict(f"a task has created the volume {name} meanwhile. Choose another name")
 
@@ -199,14 +193,8 @@ class VolumeTransfers:
         async def work(transfer: Transfer) -> None:
             entry = volumes.registry.next_entry(owner, name, self._peers.name, time.time())
             entry = msgspec.structs.replace(entry, id=id_, created=True, moved_from=former.node or entry.node)
-            staged = await self._stage(owner, staging.PARTIAL + name)
             received = staging.received_path(self._root, entry)
-            try:
-                files = await fetch(transfer, staged)
-                await flush(files)
-                await trio.Path(files).rename(received)
-            finally:
-                await _discard(staged)
+            await self._fetch_to(received, owner, name, partial(fetch, transfer))
             with trio.CancelScope(shield=True):
                 # Until the files are set aside, the volume does not count as missing, so the copy is not installed.
                 await volumes.commit_move(former, entry)
@@ -264,6 +252,15 @@ class VolumeTransfers:
         with trio.move_on_after(IDLE_S) as transfer.scope:  # the client may still be reading the last chunks
             await trio.sleep_forever()
         del self._transfers[status.id]
+
+    async def _fetch_to(self, path: Path, owner: str, name: str, fetch: Callable[[Path], Awaitable[Path]]) -> None:
+        staged = await self._stage(owner, staging.PARTIAL + name)
+        try:
+            files = await fetch(staged)
+            await flush(files)
+            await trio.Path(files).rename(path)
+        finally:
+            await _discard(staged)
 
     async def _stage(self, owner: str, name: str) -> Path:
         await self._volumes.apply_quota(owner)

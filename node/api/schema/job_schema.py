@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from node.api.schema.syntax import parse_array, parse_constraints
 from node.base.errors import InvalidValue
+from node.base.plain_text import is_text
 from node.images.errors import ImageError
 from node.images.reference import check_reference
 from scheduler.migrations.specs import marked_as_current
@@ -223,7 +224,7 @@ def _check_all_texts(job: JobBody) -> None:
 def _check_texts(field: str, value: object) -> None:
     """Reject NUL and lone surrogates, which JSON allows but arguments, paths and names cannot contain."""
     if isinstance(value, str):
-        if "\0" in value or not _encodable(value):
+        if not is_text(value):
             raise InvalidValue(field, value, "Strings must not contain NUL characters or lone surrogates.")
     elif isinstance(value, dict):
         for key, child in value.items():
@@ -232,14 +233,6 @@ def _check_texts(field: str, value: object) -> None:
     elif isinstance(value, list | tuple):
         for child in value:
             _check_texts(field, child)
-
-
-def _encodable(text: str) -> bool:
-    try:
-        text.encode()
-    except UnicodeEncodeError:
-        return False
-    return True
 
 
 _PATH = re.compile(r"^(.*?)(?: - at `(?:key in )?\$(.*)`)?$", re.DOTALL)

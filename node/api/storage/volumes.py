@@ -181,7 +181,6 @@ def _basic_document(volume: UserVolume) -> VolumeDocument:
 
 
 def _document(context: RequestContext, volume: UserVolume) -> VolumeDocument:
-    """Return the document for a volume on this node."""
     volumes = context.services.volumes
     machine = context.services.jobs.machine
     users = volumes.users(volume.owner, volume.name)

@@ -31,6 +31,7 @@ from node.api.framework.request import RequestContext, read_body
 from node.api.framework.routes import BYTES, Receiver, ResponseType, call, route
 from node.api.framework.services import Services
 from node.api.schema.documents import DoneDocument, FrozenDocument, InputTakenDocument, SessionDocument
+from node.api.schema.render import to_document
 from node.api.tasks.task_logs import find_task
 from node.base.errors import (
     Busy,
@@ -188,18 +189,7 @@ _READ = Method(USE.name, USE.request, msgpack(ExecOutput))
 @route("POST /v1/jobs/{id}/exec", status=201)
 async def execute(context: RequestContext, body: ExecBody) -> SessionDocument:
     """Start a command in a running task and return the session ID."""
-    exec_request = ExecRequest(
-        argv=body.argv,
-        copy=body.copy,
-        path=body.path,
-        tty=body.tty,
-        rows=body.rows,
-        columns=body.columns,
-        idle_s=body.idle_s,
-        user=body.user,
-        port=body.port,
-        input_of=body.input_of,
-    )
+    exec_request = to_document(ExecRequest, body)
     check(exec_request)
     requested_id = job_id(context.path("id"))
     services = context.services

@@ -16,6 +16,7 @@ from node.api.framework.routes import route
 from node.api.jobs.admission import Work, admit
 from node.api.jobs.admission_context import SubmissionBody
 from node.api.schema.job_schema import JobBody, job_spec
+from node.api.schema.render import to_document
 from node.api.workloads.service_routes import owner_and_name
 from node.base.errors import InvalidValue
 from scheduler.model.events import ControlSchedule, ScheduleStep
@@ -191,17 +192,13 @@ async def _apply_step(context: RequestContext, step: ScheduleStep) -> ScheduleDo
 def document(view: ScheduleView) -> ScheduleDocument:
     """Convert a schedule view to its API document."""
     schedule = view.schedule
-    return ScheduleDocument(
-        name=schedule.name,
-        owner=schedule.owner,
-        every=schedule.every,
-        timezone=schedule.timezone,
+    return to_document(
+        ScheduleDocument,
+        schedule,
         overlap=schedule.overlap.value,
         missed=schedule.missed.value,
-        paused=schedule.paused,
         next_unix_s=view.next_unix_s or None,
         doing=view.doing,
-        keeper=schedule.keeper,
         image="" if schedule.service else schedule.spec.image,
         command=list(schedule.spec.words),
         runs=[
@@ -213,6 +210,5 @@ def document(view: ScheduleView) -> ScheduleDocument:
             )
             for run in schedule.runs
         ],
-        source=schedule.source,
         from_service=schedule.service or msgspec.UNSET,
     )

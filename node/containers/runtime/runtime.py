@@ -79,6 +79,8 @@ class Runtime(ABC):
     access: ProcessAccess
     freezer: Freezer
     limits: LimitUpdates
+    throttler: Throttler | None = None
+    """None if this runtime's containers cannot be throttled."""
     node_number = 0
     """The number of this node, or 0 until it has one. It keeps the process IDs of different nodes apart."""
 
@@ -106,11 +108,6 @@ class Runtime(ABC):
     def abilities(self) -> frozenset[str]:
         """The limits that this runtime can enforce on this host, named as in scheduler/placement/requirements.py."""
         return frozenset()
-
-    @property
-    def throttler(self) -> Throttler | None:
-        """The throttler for this runtime's containers, or None if they cannot be throttled."""
-        return None
 
     @abstractmethod
     def _set_up(self, spec: ContainerSpec, directory: ContainerDirectory) -> None:

@@ -10,6 +10,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import Any, Literal
 
+from node.base.plain_text import is_text
 from node.containers.runtime.errors import SpecError
 from node.containers.runtime.limits import AdditionalLimits
 from node.host.cgroups import ExtraLimits
@@ -145,7 +146,6 @@ class Login:
 
 
 NAME_PATTERN = re.compile(r"[a-z0-9][a-z0-9.-]{0,62}")
-_SURROGATE = re.compile("[\ud800-\udfff]")
 
 SYSTEMD_HALT = "RTMIN+3"
 """The signal that makes systemd stop its units and exit. SIGTERM would make it re-execute itself."""
@@ -404,7 +404,7 @@ def check(spec: ContainerSpec) -> None:
         _require(HOSTNAME_PATTERN.fullmatch(spec.hostname), "hostname", spec.hostname, "Use a single DNS label.")
     _require(spec.workdir.startswith("/"), "workdir", spec.workdir, "Use an absolute path.")
     _require(
-        _is_text(spec.workdir) and "\n" not in spec.workdir,
+        is_text(spec.workdir) and "\n" not in spec.workdir,
         "workdir",
         spec.workdir,
         "Use a path without line breaks or NUL characters.",
@@ -430,7 +430,7 @@ def check(spec: ContainerSpec) -> None:
     )
     if spec.session is not None:
         paths = (spec.session.stdin, spec.session.stdout, spec.session.stderr)
-        _require(all(map(_is_text, paths)), "session", paths, "Paths must not contain NUL characters.")
+        _require(all(map(is_text, paths)), "session", paths, "Paths must not contain NUL characters.")
     if spec.network is not None:
         group = spec.network.group
         valid = not group or (spec.user_base and NAME_PATTERN.fullmatch(group))
@@ -446,7 +446,7 @@ def _check_argv_and_env(argv: tuple[str, ...], env: tuple[tuple[str, str], ...])
     The result is cached, because a spec is rebuilt several times with the same values.
     """
     joined = "".join((*argv, *map("".join, env)))
-    if not (_is_text(joined) and all(_is_variable(name) for name, _ in env)):
+    if not (is_text(joined) and all(_is_variable(name) for name, _ in env)):
         _raise_for_invalid_string(argv, env)
     size = len(joined.encode()) + len(argv) + 2 * len(env)  # Each string has a NUL, and each variable an "=".
     _require(
@@ -465,14 +465,9 @@ def _is_variable(name: str) -> bool:
 
 def _raise_for_invalid_string(argv: tuple[str, ...], env: tuple[tuple[str, str], ...]) -> None:
     for key, value in env:
-        _require(_is_variable(key) and _is_text(key), "env", key, VARIABLE_EXPECTED)
-        _require(_is_text(value), "env", f"{key}={value}", "Use text without NUL characters.")
-    _require(all(map(_is_text, argv)), "argv", argv, "Use text without NUL characters.")
-
-
-def _is_text(text: str) -> bool:
-    """Return whether a string has no NUL, which terminates strings in the kernel, and no surrogate."""
-    return "\0" not in text and (text.isascii() or not _SURROGATE.search(text))
+        _require(_is_variable(key) and is_text(key), "env", key, VARIABLE_EXPECTED)
+        _require(is_text(value), "env", f"{key}={value}", "Use text without NUL characters.")
+    _require(all(map(is_text, argv)), "argv", argv, "Use text without NUL characters.")
 
 
 def _require(condition: object, field: str, value: object, expected: str) -> None:

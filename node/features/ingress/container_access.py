@@ -37,7 +37,7 @@ class ContainerAccess:
                 is_selected = self._node in self._directory.settings.nodes
                 uid = await trio.to_thread.run_sync(self._caddy.uid) if is_selected else None
                 access = IngressAccess(addresses, self._node in reports, uid)
-                await trio.to_thread.run_sync(self._network.update_ingress, access)
+                await trio.to_thread.run_sync(self._network.firewall.update_ingress, access)
             except (NetworkError, OSError) as error:
                 log.error("cannot update the access of containers to the ingress", why=str(error))
                 await trio.sleep(RETRY_S)

@@ -142,7 +142,7 @@ class HttpExchange(msgspec.Struct):
 
     async def _download(self) -> None:
         for _ in range(INTERIM_RESPONSES_MAX):
-            response = await self._read_response()
+            response = read_response(await self._wait_for_response_head(), self.request.method)
             if response.status >= 200:
                 await self._relay_response(response)
                 return
@@ -152,9 +152,6 @@ class HttpExchange(msgspec.Struct):
             if self.request.minor:  # HTTP/1.0 has no interim responses.
                 await self._to_client(response_head(self.request, response, [], keep=True))
         raise BackendFailed(f"it sent {INTERIM_RESPONSES_MAX} interim responses without a final one")
-
-    async def _read_response(self) -> Response:
-        return read_response(await self._wait_for_response_head(), self.request.method)
 
     async def _wait_for_response_head(self) -> bytes:
         """Return the backend's next response head. The timeout starts once the whole request has been sent."""

@@ -18,8 +18,6 @@ _ROLES = (Role.DOOR, Role.ADMIN)
 
 
 class TrustedProxies:
-    """Identifies trusted reverse proxies."""
-
     def __init__(self, networks: Iterable[str], verify: Verify) -> None:
         self._networks = [ipaddress.ip_network(text) for text in networks]
         self._verify = verify

@@ -6,6 +6,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from node.host.devices.cores import cores_by_memory_node
+from node.host.durable_file import read_attribute
 from scheduler.model.spec.limits import parse_cpu_list
 
 ROOT = Path("/")
@@ -27,8 +28,8 @@ def read_cores(root: Path = ROOT, usable: Sequence[int] | None = None) -> tuple[
     cores = set()
     for memory_node, cpus in cores_by_memory_node(system / "node", usable).items():
         for cpu in cpus:
-            siblings = parse_cpu_list(_read(system / f"cpu/cpu{cpu}/topology/thread_siblings_list"))
-            socket = _read(system / f"cpu/cpu{cpu}/topology/physical_package_id")
+            siblings = parse_cpu_list(read_attribute(system / f"cpu/cpu{cpu}/topology/thread_siblings_list"))
+            socket = read_attribute(system / f"cpu/cpu{cpu}/topology/physical_package_id")
             cores.add(PhysicalCore(memory_node, tuple(sorted({cpu, *siblings}.intersection(cpus))), socket))
     return tuple(sorted(cores))
 
@@ -44,7 +45,7 @@ def memory_nodes_of(rules: Iterable[str], root: Path = ROOT) -> frozenset[int]:
         if match is None:
             continue
         major, minor = match.groups()
-        text = _read(_device_directory(major, minor, root) / "numa_node")
+        text = read_attribute(_device_directory(major, minor, root) / "numa_node")
         if text.isdecimal():
             memory_nodes.add(int(text))
     return frozenset(memory_nodes)
@@ -53,14 +54,6 @@ def memory_nodes_of(rules: Iterable[str], root: Path = ROOT) -> frozenset[int]:
 def _device_directory(major: str, minor: str, root: Path) -> Path:
     if major == NVIDIA_MAJOR:  # NVIDIA's driver does not register its device files in sysfs
         for information in root.glob("proc/driver/nvidia/gpus/*/information"):
-            if re.search(rf"^Device Minor:\s*{minor}$", _read(information), re.MULTILINE):
+            if re.search(rf"^Device Minor:\s*{minor}$", read_attribute(information), re.MULTILINE):
                 return root / "sys/bus/pci/devices" / information.parent.name
     return root / f"sys/dev/char/{major}:{minor}/device"
-
-
-def _read(path: Path) -> str:
-    """Return a file's text, or "" if the kernel does not provide the file."""
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""

@@ -27,8 +27,6 @@ Assignments = dict[str, dict[str, list[DeviceIdentity]]]
 
 
 class DevicePool:
-    """Tracks which devices are assigned to each container."""
-
     def __init__(self, path: Path, instances: Instances) -> None:
         """Load the assignments. `instances` may be withdrawn. Raises HostError if the file cannot be read."""
         self.instances = instances

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 
 from node.host.devices.device_files import DRM, NVIDIA_GPU, is_slice, named
 from node.host.devices.nvidia_driver import UNLISTED, DriverView
+from node.host.durable_file import read_attribute
 
 NVIDIA = "nvidia"
 AMD = "amd"
@@ -92,12 +93,12 @@ def drm_facts(files: frozenset[str], all_files: Iterable[str] = ()) -> GpuFacts:
     if not nodes:
         return GpuFacts(vendor=assumed_vendor)
     directory = DRM_DEVICES / os.path.basename(min(nodes)) / "device"
-    serial = _read(directory / "unique_id")
-    memory = _read(directory / "mem_info_vram_total")
+    serial = read_attribute(directory / "unique_id")
+    memory = read_attribute(directory / "mem_info_vram_total")
     return GpuFacts(
         uuid=f"GPU-{serial}" if serial.strip("0") else "",
-        vendor=PCI_VENDORS.get(_read(directory / "vendor"), assumed_vendor),
-        type=type_of_model(_read(directory / "product_name")),
+        vendor=PCI_VENDORS.get(read_attribute(directory / "vendor"), assumed_vendor),
+        type=type_of_model(read_attribute(directory / "product_name")),
         memory_bytes=int(memory) if memory.isdecimal() else None,
         bus=directory.resolve().name if directory.is_symlink() else "",
         fault=RESETTING if _is_resetting(directory) else "",
@@ -106,18 +107,10 @@ def drm_facts(files: frozenset[str], all_files: Iterable[str] = ()) -> GpuFacts:
 
 def _is_resetting(directory: Path) -> bool:
     """Return whether amdgpu refuses access to a GPU's sensors. It also does that while an idle GPU is suspended."""
-    if _read(directory / "power/runtime_status") in ("suspended", "suspending", "resuming"):
+    if read_attribute(directory / "power/runtime_status") in ("suspended", "suspending", "resuming"):
         return False
     try:
         (directory / "gpu_busy_percent").read_bytes()
     except OSError as error:
         return error.errno in (errno.EBUSY, errno.EPERM)
     return False
-
-
-def _read(path: Path) -> str:
-    """Return an attribute, or "" if the driver lacks it or the GPU does not respond."""
-    try:
-        return path.read_text(errors="replace").strip()
-    except OSError:
-        return ""

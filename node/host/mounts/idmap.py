@@ -20,20 +20,7 @@ import msgspec
 
 from node.host.durable_file import closing_fd
 from node.host.mounts import mount_calls
-from node.host.mounts.mount_calls import MountError
-
-__all__ = [
-    "IdMap",
-    "IdMapping",
-    "IdMaps",
-    "IdmappedMounts",
-    "MountError",
-    "can_idmap",
-    "idmap_error",
-    "is_mounted",
-    "range_mapping",
-    "write_maps",
-]
+from node.host.mounts.mount_calls import MountError as MountError
 
 CACHE_SIZE_MAX = 64
 RECENT_RANGES_MAX = 8

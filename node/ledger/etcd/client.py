@@ -8,7 +8,7 @@ calls to a managed etcd use gRPC instead.
 import base64
 import ssl
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, Self
 
 import msgspec
 import trio
@@ -84,6 +84,12 @@ class EtcdClient:
         if access.cluster:
             self._grpc = GrpcConnections(grpc_tls)
 
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_error: object) -> None:
+        await self.close()
+
     @property
     def cluster(self) -> str:
         """The ID of the managed etcd that this client connects to, or ""."""
@@ -116,7 +122,6 @@ class EtcdClient:
         raise last_error
 
     async def close(self) -> None:
-        """Close the connections."""
         await self._connections.close()
         if self._grpc is not None:
             self._grpc.close()

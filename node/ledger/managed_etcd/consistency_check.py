@@ -72,16 +72,13 @@ class ConsistencyCheck:
         for member in voters:
             if member.id not in probes:
                 continue
-            etcd = self._locator.member_client(member.client_url)
-            etcd.timeout_s = HASH_TIMEOUT_S
-            try:
+            async with self._locator.member_client(member.client_url) as etcd:
+                etcd.timeout_s = HASH_TIMEOUT_S
                 with suppress(EtcdError):
                     response = await etcd.call("/v3/maintenance/hashkv", {"revision": str(revision)})
                     hashes[member.id] = DataHash(
                         response.get("hash", 0), response.get("compact_revision", 0), probes[member.id].version
                     )
-            finally:
-                await etcd.close()
         return hashes
 
     async def _remove(self, etcd: EtcdClient, voters: Sequence[ListedMember], id_: str) -> None:

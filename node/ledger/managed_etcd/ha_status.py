@@ -109,7 +109,6 @@ class HaStatusTable:
         return self._removed.keys() - self.alive()
 
     def publish(self, node_status: HaNodeStatus) -> None:
-        """Publish this node's status."""
         try:
             self._gossip.set_state(KEY, msgspec.msgpack.encode(node_status))
         except InvalidState as error:

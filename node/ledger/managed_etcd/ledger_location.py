@@ -147,15 +147,12 @@ class ManagedLocator:
 
     async def wait_until_serving(self, url: str) -> None:
         """Wait until a member can serve a read that requires a quorum."""
-        etcd = self.member_client(url)
-        try:
+        async with self.member_client(url) as etcd:
             while True:
                 with suppress(EtcdError):
                     await etcd.call("/v3/kv/range", {"key": b"\0"})
                     return
                 await trio.sleep(POLL_S)
-        finally:
-            await etcd.close()
 
     def mark_stored(self, etcd: EtcdAccess | None) -> None:
         """Record that the whole ledger is stored at `etcd`, so that this can be published."""

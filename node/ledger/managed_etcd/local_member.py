@@ -148,13 +148,10 @@ class LocalMember:
 
     async def list_members(self) -> list[ListedMember] | None:
         """Return etcd's member list, or None if no member of the stored location has a quorum."""
-        etcd = self.place.member_client()
-        try:
+        async with self.place.member_client() as etcd:
             with suppress(EtcdError):
                 return await member_calls.list_members(etcd)
             return None
-        finally:
-            await etcd.close()
 
     @contextmanager
     def exclusive(self, *, wait: bool) -> Iterator[None]:

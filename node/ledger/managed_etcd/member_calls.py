@@ -11,6 +11,7 @@ from node.ledger.etcd.client import Body, EtcdClient, EtcdError, after_prefix, d
 from node.ledger.etcd.connection import open_stream
 from node.ledger.managed_etcd.etcd_program import parse_version
 from node.ledger.managed_etcd.ledger_location import ManagedLocator
+from node.peers.fan_out import call_all
 
 RETIRING = b"fofoca-retiring/"
 """The prefix of the keys that mark members as retiring. Ledger keys start with a slash, so they cannot collide."""
@@ -41,19 +42,12 @@ async def probe(locator: ManagedLocator, url: str) -> MemberProbe | None:
 
 async def probe_all(locator: ManagedLocator, urls: Mapping[str, str]) -> dict[str, MemberProbe]:
     """Probe several members concurrently, and return the responses under the keys of `urls`."""
-    probes: dict[str, MemberProbe] = {}
 
-    async def probe_one(key: str) -> None:
-        if not urls[key]:
-            return
-        response = await probe(locator, urls[key])
-        if response is not None:
-            probes[key] = response
+    async def probe_one(key: str) -> MemberProbe | None:
+        return await probe(locator, urls[key]) if urls[key] else None
 
-    async with trio.open_nursery() as nursery:
-        for key in urls:
-            nursery.start_soon(probe_one, key)
-    return probes
+    responses = await call_all(urls, probe_one)
+    return {key: response for key, response in responses.items() if response is not None}
 
 
 async def probe_members(
@@ -126,11 +120,8 @@ async def list_alarms(etcd: EtcdClient) -> list[Body]:
 
 async def transfer_leadership(locator: ManagedLocator, leader: ListedMember, target_id: str) -> None:
     """Request that the leader hand over to another member. May raise EtcdError."""
-    etcd = locator.member_client(leader.client_url)
-    try:
+    async with locator.member_client(leader.client_url) as etcd:
         await etcd.call("/v3/maintenance/transfer-leadership", {"targetID": target_id})
-    finally:
-        await etcd.close()
 
 
 async def mark_retiring(etcd: EtcdClient, member_id: str) -> None:

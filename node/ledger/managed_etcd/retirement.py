@@ -39,17 +39,15 @@ async def hand_over(config: AgentConfig, report: Callable[[str], None], force: b
     local = LocalMember(with_node_address(config), config.data_dir)
     report("Handing over this host's etcd membership")
     await trio.to_thread.run_sync(local.start)
-    etcd = local.place.member_client()
-    try:
-        with trio.fail_after(TIMEOUT_S):
-            members = await _retire(config, local, etcd)
-    except (Refusal, trio.TooSlowError) as error:
-        reason = str(error) or f"its successor has not caught up within {TIMEOUT_S:g} s. Run the command again."
-        raise Conflict(
-            f"Cannot remove this host from the cluster: {reason} To remove it anyway, add --force."
-        ) from None
-    finally:
-        await etcd.close()
+    async with local.place.member_client() as etcd:
+        try:
+            with trio.fail_after(TIMEOUT_S):
+                members = await _retire(config, local, etcd)
+        except (Refusal, trio.TooSlowError) as error:
+            reason = str(error) or f"its successor has not caught up within {TIMEOUT_S:g} s. Run the command again."
+            raise Conflict(
+                f"Cannot remove this host from the cluster: {reason} To remove it anyway, add --force."
+            ) from None
     await local.place.adopt(updated_location(local.place.now, members, time.time()))
     voter_names = sorted(member.name for member in members if not member.is_learner)
     if voter_names != [config.node_name]:

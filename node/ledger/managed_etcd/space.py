@@ -62,22 +62,17 @@ async def reclaim_space(
 
 async def reclaim_if_full(locator: ManagedLocator) -> None:
     """Let a full etcd accept writes again, for an agent that starts. Without them, no agent can open its ledger."""
-    etcd = locator.member_client()
-    try:
-        alarms = await member_calls.list_alarms(etcd)
-        if any(alarm.get("alarm") == NO_SPACE_ALARM for alarm in alarms):
-            members = await member_calls.list_members(etcd)
-            await reclaim_space(locator, etcd, members, await member_calls.probe_members(locator, members), alarms)
-    except EtcdError as error:
-        log.warning("cannot check whether etcd has space", why=str(error))
-    finally:
-        await etcd.close()
+    async with locator.member_client() as etcd:
+        try:
+            alarms = await member_calls.list_alarms(etcd)
+            if any(alarm.get("alarm") == NO_SPACE_ALARM for alarm in alarms):
+                members = await member_calls.list_members(etcd)
+                await reclaim_space(locator, etcd, members, await member_calls.probe_members(locator, members), alarms)
+        except EtcdError as error:
+            log.warning("cannot check whether etcd has space", why=str(error))
 
 
 async def _maintain(locator: ManagedLocator, member: ListedMember, path: str, body: Body) -> None:
-    etcd = locator.member_client(member.client_url)
-    etcd.timeout_s = MAINTENANCE_TIMEOUT_S
-    try:
+    async with locator.member_client(member.client_url) as etcd:
+        etcd.timeout_s = MAINTENANCE_TIMEOUT_S
         await etcd.call(path, body)
-    finally:
-        await etcd.close()

@@ -108,11 +108,8 @@ def check_before_opening(path: Path, watermark: Watermark | None, used: bool) ->
         raise LedgerCorrupt(f"The ledger {path} {fault}, so this node's jobs cannot be loaded. {RECOVERY_ADVICE}")
     if watermark is None:
         return FileStatus.AS_LEFT
-    reader = WalReader(log_path(path))
-    try:
+    with closing(WalReader(log_path(path))) as reader:
         position = reader.position(watermark.log.frames)
-    finally:
-        reader.close()
     if changes < watermark.changes:
         if position.salts == watermark.log.salts != NO_SALTS:
             return FileStatus.OLDER_BESIDE_LOG

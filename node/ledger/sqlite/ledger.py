@@ -258,7 +258,6 @@ class _FastLimiter:
             await self._limiter.acquire_on_behalf_of(borrower)
 
     def release_on_behalf_of(self, borrower: object) -> None:
-        """Release the limiter."""
         self._limiter.release_on_behalf_of(borrower)
 
 

@@ -12,6 +12,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from node.host.durable_file import closing_fd
+
 RESERVE_BYTES = 4 << 20
 STEP_BYTES = 128 << 10
 """The amount released at a time. It is used immediately, because other programs could take the free space."""
@@ -64,11 +66,8 @@ class SpaceReserve:
     def test_write(self) -> None:
         """Test the disk by overwriting one zero byte. Raises OSError if it rejects the write."""
         if self._remaining_bytes():
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)
-            try:
+            with closing_fd(os.open(self._path, os.O_WRONLY | os.O_CLOEXEC | os.O_NOFOLLOW)) as descriptor:
                 os.pwrite(descriptor, b"\0", 0)
-            finally:
-                os.close(descriptor)
 
     def _remaining_bytes(self) -> int:
         try:

@@ -105,7 +105,6 @@ class WalReader:
                 return
 
     def close(self) -> None:
-        """Close the file."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -132,7 +131,6 @@ def is_intact(path: Path) -> bool:
 
 
 def _is_header(data: bytes) -> bool:
-    """Return whether `data` is a valid log header."""
     if len(data) != HEADER_BYTES:
         return False
     return struct.unpack(">2I", data[_HEADER_CHECKSUM]) == _wal_checksum(data, data[_HEADER_CHECKED], sums=(0, 0))

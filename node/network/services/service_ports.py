@@ -63,7 +63,6 @@ def loopback_ports(served: Mapping[str, Sequence[tuple[str, Instance]]]) -> set[
 
 
 def udp_backends(routes: Routes) -> dict[int, set[Backend]]:
-    """Return the backends of each published UDP port."""
     return {port: {*route.four, *route.six} for (protocol, port), route in routes.items() if protocol == "udp"}
 
 

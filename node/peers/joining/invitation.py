@@ -57,7 +57,6 @@ class Invitation(msgspec.Struct, frozen=True):
 
     @classmethod
     def new(cls) -> Invitation:
-        """Return a new random invitation."""
         return cls(secrets.token_bytes(ID_BYTES), secrets.token_bytes(SECRET_BYTES))
 
     @classmethod

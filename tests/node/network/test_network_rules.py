@@ -144,16 +144,16 @@ settings = NetworkSettings({"": ("br0", SETTING.ranges[0])}, "fofoca", range(102
 tables = Nftables()
 network = ContainerNetwork(settings, pathlib.Path(sys.argv[1]), tables)
 network.recover(())
-table = network.table
+table = network.firewall.table
 before = listing(), table_handle(1, table), table_handle(7, table)
 tables.run(add_attachments(table, [ANN]))
 tables.run(f"table inet {table} {{ set old {{ type mark; }}; chain older {{ meta mark @old drop; }}; }}")
-network.load_rules()
+network.firewall.load_rules()
 assert (listing(), table_handle(1, table), table_handle(7, table)) == before, listing()
 tables.run(remove_all(table))
 for family in ("inet", "bridge"):
     tables.run(f"table {family} {table} {{ set open4 {{ type ifname; }}; chain older {{ }}; }}")
-network.load_rules()
+network.firewall.load_rules()
 assert listing() == before[0], listing()
 """
 

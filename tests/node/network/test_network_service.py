@@ -144,7 +144,7 @@ def test_cluster_update_during_rule_rebuild_is_not_lost(tmp_path: Path) -> None:
 
     tables = Slow()
     node = network(tmp_path, tables)
-    following = threading.Thread(target=node.update_cluster, args=([], ["10.78.0.2"]))
+    following = threading.Thread(target=node.firewall.update_cluster, args=([], ["10.78.0.2"]))
     node.recover([])
     following.join(30)
     assert "10.78.0.2" in tables.texts[-1], "the last word of the rules is what is known"
@@ -156,17 +156,17 @@ def test_initial_rules_after_restart_include_previously_known_nodes_and_pools(
     """Otherwise a container could reach other owners' containers on those nodes through this host's address until
     gossip catches up.
     """
-    network(tmp_path, Tables()).update_cluster(["10.9.8.0/29", "fd00:8::/64"], ["10.78.0.2"])
+    network(tmp_path, Tables()).firewall.update_cluster(["10.9.8.0/29", "fd00:8::/64"], ["10.78.0.2"])
     tables = Tables()
     again = network(tmp_path, tables)
     again.recover([])
     for known in ("10.9.8.0/29", "fd00:8::/64", "10.78.0.2"):
         assert known in tables.texts[-1]
-    again.update_cluster([], ["10.78.0.3"])
+    again.firewall.update_cluster([], ["10.78.0.3"])
     assert "10.78.0.2, 10.78.0.3" in tables.texts[-1], "gossip needs its time"
     monkeypatch.setattr("node.network.container_network.SAVED_STATE_TTL_S", 0.0)
     again = network(tmp_path, tables)
-    again.update_cluster([], ["10.78.0.3"])
+    again.firewall.update_cluster([], ["10.78.0.3"])
     assert "10.78.0.2" not in tables.texts[-1]
     (tmp_path / "cluster").write_text("torn")
     network(tmp_path, tables).recover([])
@@ -174,7 +174,7 @@ def test_initial_rules_after_restart_include_previously_known_nodes_and_pools(
 
 def test_overlapping_pools_do_not_break_cluster_updates(tmp_path: Path) -> None:
     tables = Tables()
-    network(tmp_path, tables).update_cluster(["10.9.0.0/16", "10.9.8.0/29"], [])
+    network(tmp_path, tables).firewall.update_cluster(["10.9.0.0/16", "10.9.8.0/29"], [])
     assert "pools4 { 10.9.0.0/16 }" in tables.texts[-1]
 
 

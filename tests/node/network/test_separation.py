@@ -84,7 +84,7 @@ class Node:
         networks = {DEFAULT_NETWORK: ("br0", AddressRange.parse("10.9.0.0/21", "fd09::/64"))}
         settings = NetworkSettings(networks, "fofoca", range(1024, 2048), range(2000, 2002), routed=True)
         self.network = ContainerNetwork(settings, self.directory, self.tables)
-        self.network.load_rules()
+        self.network.firewall.load_rules()
         self.separation = Separation(self, self.network)
 
     def allocations(self):
@@ -153,7 +153,7 @@ def test_elements_give_the_verdicts_of_the_rule(tmp_path: Path, seed: int) -> No
         else:
             members |= dict.fromkeys(node.start(task, owner), (owner, task))
         if rng.random() < 0.2:
-            rng.choice([node.restart, node.network.load_rules])()
+            rng.choice([node.restart, node.network.firewall.load_rules])()
         for (source, (owner, client)), (destination, (other, server)) in permutations(members.items(), 2):
             is_local = node.network.owner_at(source) or node.network.owner_at(destination)
             if is_local and (":" in source) == (":" in destination):

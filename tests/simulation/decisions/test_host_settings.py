@@ -156,7 +156,7 @@ def test_gateways_follow_the_setting(shell: Shell) -> None:
     shell.ok("settings", "set", "gateway/default", "port=8660", "constraints=node=n2", "sites_per_user_max=1")
     shell.advance(1)
     assert [visit(shell, "n2"), visit(shell, "n1", 8660), visit(shell, "n2", 8660)] == [None, None, 400]
-    blocked_ports = shell.cluster.hosts["n2"].base.network._firewall._context.blocked_ports
+    blocked_ports = shell.cluster.hosts["n2"].base.network.firewall._context.blocked_ports
     assert (8660 in blocked_ports, 8650 in blocked_ports) == (True, False), "a container could pose as a proxy"
     site(shell)
     assert "gateway.sites_per_user_max" in site(shell, instance=2)["detail"]

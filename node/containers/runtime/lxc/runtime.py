@@ -86,9 +86,9 @@ class LxcRuntime(Runtime):
         self._filesystems = ContainerFilesystems(root, self._root, self._cgroups, self._files)
         memory = self._cgroups.layout.hierarchy_for("memory")
         self._warm = WarmContainers(self)
-        self._throttler: CgroupThrottler | None = None
+        self.throttler: CgroupThrottler | None = None
         if memory:
-            self._throttler = CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm)
+            self.throttler = CgroupThrottler(self._cgroups, MemoryPool(self._cgroups, memory), self._warm)
         self._shared_networks = SharedNetworks(
             cgroup_root, lambda name: find_init_process(self._cgroups.payload_processes(name))
         )
@@ -160,10 +160,6 @@ class LxcRuntime(Runtime):
         if not self._filesystems.has_idmapped_layers:
             missing.add("root_volume")
         return FEATURES - missing
-
-    @property
-    def throttler(self) -> CgroupThrottler | None:
-        return self._throttler
 
     @property
     def abilities(self) -> frozenset[str]:
@@ -271,9 +267,9 @@ class LxcRuntime(Runtime):
 
     async def recover(self) -> list[RecoveredContainer]:
         containers = await self._warm.recover(await super().recover())
-        if self._throttler is not None:
+        if self.throttler is not None:
             running = [container.spec for container in containers if container.running and container.spec is not None]
-            await trio.to_thread.run_sync(self._throttler.reset_weights, running)
+            await trio.to_thread.run_sync(self.throttler.reset_weights, running)
         return containers
 
     def is_reusable(self, name: str) -> bool:
