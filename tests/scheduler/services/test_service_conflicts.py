@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from scheduler.model.errors import OperationNotAllowed
-from scheduler.model.events import PinServiceAddress, ResourcesMeasured
+from scheduler.model.events import PinServiceAddress, RemoveService, ResourcesMeasured
 from scheduler.model.resources import Resources
 from scheduler.model.spec.files import PERSONAL_VOLUMES_ROOT, Files, Volume
 from scheduler.model.spec.networking import Networking, Publish
@@ -90,3 +90,14 @@ def test_update_that_adds_readers_submits_them_after_the_writer_has_stopped() ->
     cluster.until(is_updated)
     assert not any(overlaps)
     assert len(cluster.show().instances) == 3
+
+
+def test_listed_definitions_omit_other_owners_and_removed_services():
+    cluster = ServiceCluster(1)
+    cluster.deploy(1)
+    cluster.until(lambda: cluster.healthy(1))
+    agent = cluster.agent("n1")
+    assert [len(agent.service_definitions(owner)) for owner in ("", "ana", "bob")] == [1, 1, 0]
+    assert len(agent.usable_instances()) == 1
+    cluster.request(RemoveService(KEY))
+    assert (agent.service_definitions(), agent.service_address_steps(), agent.usable_instances()) == ([], {}, [])
