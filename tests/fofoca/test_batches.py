@@ -390,12 +390,13 @@ def test_clients_packages_precede_those_of_another_interpreter(tmp_path: Path) -
 def test_each_large_value_of_short_calls_has_its_own_file_and_each_call_of_a_group_is_refused(tmp_path: Path) -> None:
     def call(number: int) -> object:
         sys.modules["_fofoca_worker.calls"].GROUP_S = 3600  # All calls then count as short.
-        if number == 900:
+        if number == 950:
             Path("lost").touch()
         return bytes(2 << 20) if number in (300, 301) else number
 
     outcomes, _ = run_task(tmp_path, call, [(number,) for number in range(1000)])
-    assert sum(outcome.calls for outcome in outcomes) == 1000
+    errors = [outcome.error for outcome in outcomes for _ in range(outcome.calls)]
+    assert (len(errors), set(map(type, errors[949:952]))) == (1000, {fofoca.UnsafeCall})
     assert len(list(tmp_path.glob(f"{layout.RESULT}.[0-9]*"))) == 2
 
 

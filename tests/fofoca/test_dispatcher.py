@@ -335,7 +335,7 @@ def test_call_of_a_shared_job_is_unaffected_by_the_directory_and_the_warnings_of
     def call() -> str:
         directory = os.getcwd()
         os.chdir("/")
-        warnings.warn("again", stacklevel=1)
+        warnings.warn("again", stacklevel=2)
         return directory
 
     with start_worker(tmp_path, [(call,), (call,)], 3600) as process:
@@ -354,3 +354,24 @@ def test_failed_call_frees_its_arguments_without_the_collector(tmp_path: Path) -
         process.communicate()
     (_, outcome), _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert outcome.values == [True]
+
+
+def test_initializer_runs_once_and_keeps_a_variable_that_it_has_set_to_the_same_value(tmp_path: Path) -> None:
+    source = """
+RATE, LIMITS = 1, [float("nan")]
+def set_up():
+    global RATE
+    RATE = 1
+    LIMITS.append(0)
+def call():
+    LIMITS[1] += 1
+    return RATE, LIMITS[1]
+"""
+    exec(source, script := {"__name__": "__main__"})
+    (tmp_path / layout.DIRECTORY).mkdir()
+    (tmp_path / layout.INITIALIZER).write_bytes(pickling.dumps((script["set_up"], (), {})))
+    script["RATE"] = 5
+    with start_worker(tmp_path, [(script["call"],)] * 2, 3600) as process:
+        process.communicate()
+    outcomes, _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
+    assert [outcome.values for outcome in outcomes] == [[(1, 1)], [(1, 2)]]

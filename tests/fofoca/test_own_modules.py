@@ -535,23 +535,6 @@ def test_traceback_shows_the_sent_source_and_not_the_edited_file(project):
     assert project.result(task) == "def value(): return inspect.getsource(value)\n"
 
 
-def test_initializer_keeps_a_variable_that_it_has_set_to_its_former_value_or_that_was_nan(project):
-    source = """
-RATE, LIMITS = 1, [float("nan")]
-def set_up():
-    global RATE
-    RATE = 1
-    LIMITS.append(2)
-def call(): return RATE, len(LIMITS)
-"""
-    exec(source, script := {"__name__": "__main__"})
-    initializer = pickling.dumps((script["set_up"], (), {}))
-    script["RATE"] = 5
-    task = project.submit(script["call"])
-    (task / layout.INITIALIZER).write_bytes(initializer)
-    assert project.result(task) == (1, 2)
-
-
 def test_import_may_draw_from_a_generator_that_another_import_has_seeded(project):
     project.write("own/__init__.py", "import random\nrng = random.Random(1)\ndef call():\n import own.part")
     project.write("own/part.py", "from own import rng\nTABLE = [rng.random()]")
