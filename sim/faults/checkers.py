@@ -434,6 +434,10 @@ class Checkers:
         """Return the setting `freeze_timed`. This class does not observe settings, so it assumes the default."""
         return False
 
+    def asleep(self, node: str, allocation: Allocation) -> None:
+        """Record that a site's container is asleep, which releases its CPU and memory."""
+        self._count(node, allocation.id, Resources(extra=allocation.spec.request.extra))
+
     def thawed(self, node: str, allocation: Allocation) -> None:
         self._count(node, allocation.id, allocation.spec.request)
 
