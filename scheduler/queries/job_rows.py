@@ -14,9 +14,11 @@ from scheduler.components import UNEXPLAINED, Components
 from scheduler.home.aliases import find_aliases
 from scheduler.home.archived import FinishedJob
 from scheduler.home.jobs import Job
+from scheduler.model.job import JobRecord
 from scheduler.queries.job_index import JobIndex
 from scheduler.queries.job_list import SCAN_BATCH_SIZE, TASKS_LISTED_MAX, JobFilter, ShownTasks, select_in_batches
 from scheduler.queries.job_views import job_summary, job_view, listed_indices, with_running
+from scheduler.queries.likeness import likeness
 from scheduler.queries.listed_reasons import NO_NODE_REASONS, ListedReasons, NodeReasons, Shape, Shapes
 from scheduler.queries.views import JobSummary
 from scheduler.settings.billing import billing_weights
@@ -27,12 +29,16 @@ CACHED_BYTES_MAX = 32 << 20
 """The total size of the stored rows. Further rows are built for each reader."""
 CACHED_TASKS_MAX = 64
 """A job with more attempted tasks is not stored, because its inputs would be as large as its row."""
+TEMPLATES_MAX = 1_000
 PART_TASKS = 500
 """The number of one job's tasks that are described at a time."""
 
 Row = tuple[float, int, bytes]
 """A job's submission time, its ID and its encoded summary. Rows sort in the order of the list."""
 Encode = Callable[[JobSummary], bytes]
+Template = Callable[[JobRecord], bytes]
+"""Encodes the summary of any job that has the same `likeness` and the same other inputs as a certain one."""
+MakeTemplate = Callable[[JobSummary], Template]
 
 
 class LongRow(NamedTuple):
@@ -56,6 +62,7 @@ class JobRows:
         self._parts = parts
         self._shapes = Shapes()
         self._entries: dict[ShownTasks, dict[int, _Entry]] = {tasks: {} for tasks in ShownTasks}
+        self._templates: dict[object, tuple[Template, _Entry]] = {}
         self._common_inputs: tuple[object, ...] = ()
         self._size_bytes = 0
         self.index = JobIndex(parts, self._inputs, self._new_reasons)
@@ -68,7 +75,9 @@ class JobRows:
             summary, _, _ = self._summary(job, job_filter.tasks, reasons)
             yield summary
 
-    def in_batches(self, job_filter: JobFilter, encode: Encode) -> Iterator[list[Row] | LongRow]:
+    def in_batches(
+        self, job_filter: JobFilter, encode: Encode, make_template: MakeTemplate
+    ) -> Iterator[list[Row] | LongRow]:
         """Yield the matching rows in batches of bounded cost. The scheduler may handle events between batches.
 
         The result of `encode` must depend only on the summary, because all readers share it.
@@ -82,7 +91,7 @@ class JobRows:
             if batch and _is_long(batch[0], tasks):  # Such a job is alone in its batch.
                 yield self._long_row(batch[0], tasks, reasons, ids)
             else:
-                yield self._rows(batch, tasks, reasons, encode, ids)
+                yield self._rows(batch, tasks, reasons, encode, make_template, ids)
 
     def of_archived(
         self, jobs: Iterable[FinishedJob], job_filter: JobFilter, encode: Encode
@@ -112,11 +121,18 @@ class JobRows:
         if inputs != self._common_inputs:
             self._common_inputs = inputs
             self._size_bytes = 0
+            self._templates.clear()
             for entries in self._entries.values():
                 entries.clear()
 
     def _rows(
-        self, jobs: list[Job], tasks: ShownTasks, reasons: ListedReasons, encode: Encode, ids: list[int]
+        self,
+        jobs: list[Job],
+        tasks: ShownTasks,
+        reasons: ListedReasons,
+        encode: Encode,
+        make_template: MakeTemplate,
+        ids: list[int],
     ) -> list[Row]:
         with_tasks = self._entries[tasks]
         without_tasks = self._entries[ShownTasks.NONE]
@@ -130,13 +146,38 @@ class JobRows:
             inputs = self._inputs(job)
             entry = entries.get(job.record.id)
             if entry is None or entry.inputs != inputs or not _has_current_reasons(entry, job, reasons):
-                summary, shape, node_reasons = self._summary(job, tasks, reasons)
-                row = (summary.submitted_unix_s, summary.id, encode(summary))
-                reusable_for = None if summary.why == UNEXPLAINED else inputs
-                entry = _Entry(row, reusable_for, shape, node_reasons)
+                entry = self._new_entry(job, inputs, tasks, reasons, encode, make_template)
                 self._store(entries, entry)
             rows.append(entry.row)
         return rows
+
+    def _new_entry(
+        self,
+        job: Job,
+        inputs: tuple[object, ...] | None,
+        tasks: ShownTasks,
+        reasons: ListedReasons,
+        encode: Encode,
+        make_template: MakeTemplate,
+    ) -> _Entry:
+        record = job.record
+        key = (alike, inputs[1:]) if inputs is not None and (alike := likeness(job)) else None
+        if key in self._templates:
+            template, entry = self._templates[key]
+            if _has_current_reasons(entry, job, reasons):
+                row = (record.submitted_unix_s, record.id, template(record))
+                return _Entry(row, inputs, entry.shape, entry.node_reasons)
+        summary, shape, node_reasons = self._summary(job, tasks, reasons)
+        if summary.why == UNEXPLAINED:
+            key = inputs = None
+        if key is None:
+            return _Entry((record.submitted_unix_s, record.id, encode(summary)), inputs, shape, node_reasons)
+        template = make_template(summary)
+        entry = _Entry((record.submitted_unix_s, record.id, template(record)), inputs, shape, node_reasons)
+        if len(self._templates) >= TEMPLATES_MAX:
+            self._templates.clear()
+        self._templates[key] = template, replace(entry, inputs=None)  # The inputs would retain a deleted job.
+        return entry
 
     def _inputs(self, job: Job) -> tuple[object, ...] | None:
         """Return the immutable values that determine a job's summary, or None if its row must not be reused."""

@@ -29,7 +29,14 @@ def encoded(summary):
 
 
 def rows(agent, encode, tasks=ShownTasks.ALL):
-    return [row for batch in agent.job_rows(JobFilter(tasks=tasks), encode) for _, _, row in batch]
+    def template_of(summary):
+        def template(record):
+            identity = {name: getattr(record, name) for name in ("id", "owner", "submitted_unix_s", "spec")}
+            return encode(msgspec.structs.replace(summary, name=record.spec.name, **identity))
+
+        return template
+
+    return [row for batch in agent.job_rows(JobFilter(tasks=tasks), encode, template_of) for _, _, row in batch]
 
 
 @pytest.mark.parametrize("seed", [0, 2, 3, 4, 5, 7])

@@ -16,7 +16,7 @@ from node.api.schema import render
 from node.api.schema.documents import AskedDocument, JobSummaryDocument
 from node.base.errors import InvalidValue
 from scheduler.queries.job_list import JobFilter
-from scheduler.queries.job_rows import LongRow, Row
+from scheduler.queries.job_rows import LongRow, Row, Template
 from scheduler.queries.views import JobSummary
 
 SPLIT_ROWS = 2_000
@@ -42,8 +42,16 @@ _split_array = msgspec.json.Decoder(list[msgspec.Raw]).decode
 
 
 def encode_summary(job: JobSummary) -> bytes:
-    encoded = _encode(render.summary(job))
-    return bytes(memoryview(encoded))  # The encoder's result has spare capacity, which a stored row would waste.
+    return _for_storage(render.summary(job))
+
+
+def template_of(job: JobSummary) -> Template:
+    document = render.summary(job)
+    return lambda record: _for_storage(render.with_identity(document, record))
+
+
+def _for_storage(job: JobSummaryDocument) -> bytes:
+    return bytes(memoryview(_encode(job)))  # The encoder's result has spare capacity, which a stored row would waste.
 
 
 def row_of(job: JobSummaryDocument) -> Row:
@@ -75,7 +83,7 @@ def _json_array(items: list[bytes]) -> bytes:
 
 
 async def local_rows(context: RequestContext, job_filter: JobFilter, page_bytes: int = 0) -> list[Row]:
-    batches = context.services.jobs.machine.job_rows(job_filter, encode_summary)
+    batches = context.services.jobs.machine.job_rows(job_filter, encode_summary, template_of)
     return await collect(for_caller(context, batches), context.services.job_list_cache.building, page_bytes)
 
 

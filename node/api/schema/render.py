@@ -1,5 +1,6 @@
 """Convert scheduler and gossip views into API documents."""
 
+from bisect import bisect_left
 from collections import Counter
 from collections.abc import Callable, Hashable, Sequence
 from functools import cache
@@ -8,6 +9,7 @@ from operator import attrgetter
 from typing import Any, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from fofoca.sync_manifest import manifest_digest
 from node.api.schema.documents import (
@@ -32,11 +34,12 @@ from scheduler.home.dependencies import format_dependency
 from scheduler.home.explain import Explanation, describe_excluded, describe_preemption, describe_quota
 from scheduler.model.allocated import whole_node
 from scheduler.model.gpus import visible_extra
-from scheduler.model.job import FormerTerms, JobSpec, OnLost, State, format_constraint, terms_at
+from scheduler.model.job import FormerTerms, JobRecord, JobSpec, OnLost, State, format_constraint, terms_at
 from scheduler.model.layout import task_label
 from scheduler.model.placeholders import HOLD, SLEEP_SCRIPT
 from scheduler.model.ranges import Ranges, ranges_contain
 from scheduler.model.resources import Resources
+from scheduler.model.schedule import parse_run_key
 from scheduler.model.shape import Layout
 from scheduler.model.spec.gang import SWITCH
 from scheduler.model.spec.rows import RowSize
@@ -50,6 +53,7 @@ from scheduler.settings.imposed_constraints import constraint_sources
 WORDS_MAX = 20
 WORD_LENGTH_MAX = 100
 """Limits on the number and length of the command arguments shown in listings."""
+_NO_SCRIPT = Script()
 
 
 def to_document[Document: msgspec.Struct](kind: type[Document], view: Any, **overrides: Any) -> Document:
@@ -116,23 +120,65 @@ def _row_size(tasks: str, size: RowSize) -> RowSizeDocument:
     return RowSizeDocument(tasks=tasks, asked=asked, time_limit_s=size.time_limit_s)
 
 
+def with_identity(alike: JobSummaryDocument, record: JobRecord) -> JobSummaryDocument:
+    """Return a job's summary, given that of a job with the same `likeness`."""
+    schedule, _ = parse_run_key(record.key)
+    return replace(
+        alike,
+        id=record.id,
+        name=record.spec.name,
+        owner=record.owner,
+        submitted_unix_s=record.submitted_unix_s,
+        asked=_with_personal_fields(alike.asked, record.spec),
+        schedule=schedule,
+    )
+
+
 def request_summary(spec: JobSpec) -> AskedDocument:
+    return _with_personal_fields(_common_request(spec), spec)
+
+
+def _with_personal_fields(asked: AskedDocument, spec: JobSpec) -> AskedDocument:
+    """Set the fields in which jobs of one `likeness` can differ."""
+    words = spec.argv or spec.arguments
+    script = spec.script or _NO_SCRIPT
+    user = spec.user
+    return replace(
+        asked,
+        command=tuple([word[:WORD_LENGTH_MAX] for word in words[:WORDS_MAX]]) if words else (),
+        is_placeholder=script.text in (HOLD, SLEEP_SCRIPT),
+        title=script.title,
+        comment=script.comment,
+        file=script.file,
+        directory=script.directory,
+        stdin=script.stdin,
+        stdout=script.stdout,
+        stderr=script.stderr,
+        uid=None if user is None else user.uid,
+        gid=None if user is None else user.gid,
+        submit_line=_submit_line(spec.env) if spec.script else "",
+    )
+
+
+def _submit_line(variables: Sequence[tuple[str, str]]) -> str:
+    position = bisect_left(variables, (SUBMIT_LINE,))  # The API sorts the variables, and a shell can have hundreds.
+    return dict(variables[position : position + 1]).get(SUBMIT_LINE) or dict(variables).get(SUBMIT_LINE, "")
+
+
+def _common_request(spec: JobSpec) -> AskedDocument:
     queueing = spec.queueing
     gang = spec.gang
     array = spec.array
-    script = spec.script or Script()
-    user = spec.user
+    script = spec.script or _NO_SCRIPT
     dependencies = tuple(map(format_dependency, queueing.after))
     for_tasks = tuple(dependency.for_tasks for dependency in queueing.after)
     if queueing.singleton:
         dependencies += ("singleton",)
-    variables = dict(spec.env) if spec.script else {}
     switch_rule = gang if gang and gang.within == SWITCH else None
     return AskedDocument(
         kind=spec.kind,
         # exactly the default, so that it is omitted
         on_lost="auto" if spec.on_lost is OnLost.AUTO else spec.on_lost,
-        command=tuple(word[:WORD_LENGTH_MAX] for word in spec.words[:WORDS_MAX]),
         image=spec.image,
         **_request_fields(spec.request),
         time_limit_s=spec.time_limit_s,
@@ -157,20 +203,9 @@ def request_summary(spec: JobSpec) -> AskedDocument:
         array=format_array(array) if array else "",
         elements_have_ids=array is not None and array.elements_have_ids,
         tasks=script.tasks if spec.script is not None else 0,
-        is_placeholder=script.text in (HOLD, SLEEP_SCRIPT),
         script_components=script.components,
-        title=script.title,
-        comment=script.comment,
-        file=script.file,
-        directory=script.directory,
-        stdin=script.stdin,
-        stdout=script.stdout,
-        stderr=script.stderr,
-        uid=user.uid if user is not None else None,
-        gid=user.gid if user is not None else None,
         whole_node=whole_node(spec) if queueing.exclusive else "",
         whole_node_memory_bytes_max=spec.sizing.memory_bytes_max if spec.sizing and queueing.exclusive else 0,
-        submit_line=variables.get(SUBMIT_LINE, ""),
         memory_per_cpu_bytes=_memory_per_cpu_bytes(spec),
         script_tasks_per_node=spec.sizing.tasks_per_node if spec.sizing is not None else 0,
         retry_memory_bytes=spec.retry_memory_bytes,
@@ -215,7 +250,7 @@ def job(view: JobView) -> JobDocument:
 def _with_row(task: TaskDocument, spec: JobSpec) -> TaskDocument:
     if spec.rows is None:
         return task
-    return msgspec.structs.replace(task, row=spec.rows.of_task(spec.element_of(task.index)))
+    return replace(task, row=spec.rows.of_task(spec.element_of(task.index)))
 
 
 def _failure(failure: Failure | None) -> FailureDocument | None:

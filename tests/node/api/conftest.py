@@ -379,7 +379,7 @@ class FakeJobs:
             JobSummary(v.id, v.name, v.home, v.state, v.owner, v.submitted_unix_s, v.counts, spec=v.spec) for v in views
         ]
 
-    def job_rows(self, job_filter: JobFilter, encode: Encode) -> Iterable[list[Row]]:
+    def job_rows(self, job_filter: JobFilter, encode: Encode, _make_template) -> Iterable[list[Row]]:
         return [[(job.submitted_unix_s, job.id, encode(job)) for job in self.jobs(job_filter)]]
 
     def explain(self, job_id: int) -> Explanation:

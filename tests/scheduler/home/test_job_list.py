@@ -92,6 +92,6 @@ def test_long_list_is_returned_in_bounded_chunks(monkeypatch: pytest.MonkeyPatch
         (JobFilter(name="odd", limit=4), jobs[1:8:2]),
         (JobFilter(limit=0), []),
     ):
-        parts = [[job_id for _, job_id, _ in part] for part in agent.job_rows(wanted, lambda _: b"")]
+        parts = [[job_id for _, job_id, _ in part] for part in agent.job_rows(wanted, repr, lambda _: repr)]
         assert all(len(part) <= 3 for part in parts)
         assert [job for part in parts for job in part] == expected == [job.id for job in agent.jobs(wanted)]

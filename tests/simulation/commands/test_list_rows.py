@@ -4,6 +4,7 @@ from fofoca_cli.slurm import brief_lists
 from fofoca_cli.slurm.output.accounting import COLUMNS
 from fofoca_cli.slurm.output.job_columns import BY_LETTER, BY_NAME
 from node.api.jobs.list_rows import ALWAYS_SENT, FIELDS
+from scheduler.queries import job_rows
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.api_requests import HELD, SMALL, record_failed_step, record_requests, request, submit
 from tests.simulation.commands.shell import with_shell
@@ -106,3 +107,34 @@ def test_list_in_parts_has_the_same_content_and_etag(shell, monkeypatch):
     monkeypatch.setattr("node.api.framework.http_caching.CHUNK_ITEMS", 2)
     assert [read("all", "gzip"), read("live", "identity")] == plain
     assert shell.call(shell.cluster.request, "n1", "GET", "/v1/jobs?fields=asked.env").status_code == 400
+
+
+@with_shell
+def test_alike_jobs_share_one_summary_and_get_their_own_rows(shell, monkeypatch):
+    shell.start_cluster([HostSpec(cpus=2)])
+    shell.ok("settings", "set", "partition/main", "default=true")
+    shell.ok("settings", "set", "partition/other", "tier=1")
+    submit(shell, {**SMALL, "cpu_milli": 2000})
+    users = [shell.login(name) for name in ("ana", "ben")]
+    for number in range(20):
+        users[number % 2].output(
+            f"sbatch --mem=16M -J j{number} -o o{number} --comment={number} --wrap 'echo {number}'"
+        )
+    shell.advance(10)
+    described = []
+    describe = job_rows.job_summary
+    monkeypatch.setattr(job_rows, "job_summary", lambda job, *rest: described.append(job.id) or describe(job, *rest))
+    monkeypatch.setattr(job_rows, "CACHED_BYTES_MAX", 0)
+    assert len(shell.api().get("/v1/jobs").json()) == 21
+    assert len(described) <= 3
+
+    begin_unix_s = shell.api().get("/v1/jobs").json()[-1]["submitted_unix_s"] + 20
+    for user in (*users, *users):
+        for options in ("-c2", "--hold", "--exclusive", "-p main,other", "-a 0-3%1"):
+            job = user.output(f"sbatch --parsable --mem=16M {options} --wrap true")
+        shell.output(f"scontrol hold {job.strip()}_[0-3]")
+        submit(shell, {**SMALL, "queueing": {"begin_unix_s": begin_unix_s}})
+        shell.advance(20)
+    shared = shell.api().get("/v1/jobs?tasks=all").json()
+    monkeypatch.setattr(job_rows, "likeness", lambda _: None)
+    assert shared == shell.api().get("/v1/jobs?tasks=all").json()
