@@ -127,7 +127,7 @@ class AgentClient(DocumentApi):
         in_lab = bool(lab_socket) and owner != str(os.geteuid())
         self._socket = lab_socket.removeprefix("unix://") if in_lab else USERS_SOCKET
         has_other_target = "FOFOCA_API" in os.environ or bool(lab_socket)
-        self._direct = in_lab or (not has_other_target and os.path.exists(USERS_SOCKET))
+        self.is_direct = in_lab or (not has_other_target and os.path.exists(USERS_SOCKET))
 
     def get(self, path: str, **query: Any) -> Any:
         return self.request("GET", target(path, {name: value for name, value in query.items() if value != ""}))
@@ -356,7 +356,7 @@ class AgentClient(DocumentApi):
 
     def _request_once(self, method: str, path: str, body: Any) -> bytes:
         self._choose_socket()
-        if not self._direct:
+        if not self.is_direct:
             cli_response = _by_cli(method, path, body)
             self._on_headers(cli_response.headers)
             return cli_response.body

@@ -13,3 +13,6 @@ def cluster_name() -> str:
 @cache
 def _ask_agent() -> str:
     return str(AgentClient().get_identity()["cluster"])
+
+
+forget_cluster_name = _ask_agent.cache_clear

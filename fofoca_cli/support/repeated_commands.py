@@ -26,6 +26,8 @@ RETRY_AFTER_COMMANDS = 100
 _ticket = os.environ.pop(TICKET_VARIABLE, "")
 decline: Callable[[], None] | None = None
 """In a worker of the command server, the function that returns the command to its launcher and exits."""
+is_stateless = False
+"""Set by a command that has changed no global state, so that its worker can run another one without a fork."""
 
 
 def require_own_process() -> None:

@@ -11,6 +11,7 @@ from fofoca.warning_kinds import as_advice
 from fofoca_cli.base.login_environment import login_environment
 from fofoca_cli.base.terminal.streams import discard_output
 from fofoca_cli.slurm.agent_client import AgentClient, warn
+from fofoca_cli.slurm.cluster_name import forget_cluster_name
 from fofoca_cli.slurm.commands.own_cluster import require_own_cluster
 from fofoca_cli.slurm.commands.submission import (
     dry_run,
@@ -31,6 +32,7 @@ from fofoca_cli.slurm.options.sbatch_options import SBATCH, from_environment
 from fofoca_cli.slurm.options.submission_messages import BATCH_FAILED
 from fofoca_cli.slurm.options.ulimits import current_limits
 from fofoca_cli.slurm.site_settings import Site
+from fofoca_cli.support import repeated_commands
 from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.task_pages import with_all_tasks
 from node.base.errors import NodeError
@@ -181,6 +183,8 @@ def _submit(body: dict[str, Any], options: Mapping[str, str]) -> int:
     _warn_about_missing_directories(body)
     _print_job_id(job, options)
     if "wait" not in options:
+        forget_cluster_name()
+        repeated_commands.is_stateless = agent.is_direct  # The other transport has caches.
         return 0
     finished_job = wait_for(connect.agents(), job, None, known=True)
     assert finished_job is not None  # There is no deadline.

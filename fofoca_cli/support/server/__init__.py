@@ -10,6 +10,7 @@ The launcher in node/containers/runtime/native/command/ is its client:
    declines it, so a failure cannot run a command twice.
 5. The worker sends the exit code. If a signal kills it, the server sends the negated signal number.
 
-Each worker runs one command, so commands may have global state. However, a module must not read the environment, the
-directory, the streams or the time while it is imported.
+A worker runs one command, so commands may have global state. However, a module must not read the environment, the
+directory, the streams or the time while it is imported. The page faults of a fork cost several times as much as
+`sbatch` itself, so a worker runs another command after one that has set `repeated_commands.is_stateless`.
 """

@@ -13,7 +13,7 @@ from typing import NoReturn
 from fofoca_cli.support.exit_codes import die_by_signal
 from fofoca_cli.support.server.context import is_stopped, read_context
 from fofoca_cli.support.server.loaded_code import LoadedCode
-from fofoca_cli.support.server.worker import NUMBER, REPORT_BYTES_MAX, run_worker, send_number
+from fofoca_cli.support.server.worker import NUMBER, READY, REPORT_BYTES_MAX, run_worker, send_number
 
 IDLE_S = 5
 LIFETIME_S = 600
@@ -47,7 +47,7 @@ class _Server:
         self._context = read_context(os.getpid())
         self._workers: dict[int, _Worker] = {}
         """All children by the descriptor of their control socket."""
-        self._spare: _Worker | None = None
+        self._spares: list[_Worker] = []
         self._is_accepting = True
         self._used_s = time.monotonic()
         self._poller = select.poll()
@@ -59,15 +59,15 @@ class _Server:
         checked_s = time.monotonic()
         expires_s = checked_s + LIFETIME_S
         while self._is_accepting or self._workers:
-            if self._is_accepting and self._spare is None:
+            if self._is_accepting and not self._spares:
                 self._fork_spare()
             for descriptor, _ in self._poller.poll(STOP_CHECK_S * 1000):
                 if descriptor in self._workers:
                     self._on_worker(self._workers[descriptor])
                 elif descriptor == self._owner_pidfd:
                     self._stop_accepting()
-                elif self._spare is not None:
-                    self._accept(self._spare)
+                elif self._spares:
+                    self._accept(self._spares[-1])
             now_s = time.monotonic()
             if now_s >= checked_s + STOP_CHECK_S:
                 checked_s = now_s
@@ -86,8 +86,8 @@ class _Server:
             control.close()
             self._become_worker(worker_end)
         worker_end.close()
-        self._spare = _Worker(pid, control)
-        self._workers[control.fileno()] = self._spare
+        self._workers[control.fileno()] = _Worker(pid, control)
+        self._spares.append(self._workers[control.fileno()])
         self._poller.register(control, select.POLLIN)
 
     def _become_worker(self, control: socket.socket) -> NoReturn:
@@ -112,7 +112,7 @@ class _Server:
             self._stop_accepting()
             launcher.close()
             return
-        self._spare = None
+        self._spares.remove(worker)
         try:
             worker.control.sendmsg([b"\0"], [(socket.SOL_SOCKET, socket.SCM_RIGHTS, NUMBER.pack(launcher.fileno()))])
         except OSError:  # The worker was killed. The launcher runs the command itself.
@@ -126,7 +126,7 @@ class _Server:
         return self._context is not None and read_context(pid) == self._context
 
     def _on_worker(self, worker: _Worker) -> None:
-        """Handle the report of a worker that has run its command, or the exit of any worker."""
+        """Handle the message of a worker that has run its command, or the exit of any worker."""
         try:
             report = worker.control.recv(REPORT_BYTES_MAX)
         except ConnectionResetError:  # The worker was killed before it received the connection.
@@ -135,15 +135,25 @@ class _Server:
             self._reap(worker)
             return
         self._used_s = time.monotonic()
-        if self._is_accepting and 1 < len(report) < REPORT_BYTES_MAX:
+        if report == READY:
+            self._reuse(worker)
+        elif self._is_accepting and 1 < len(report) < REPORT_BYTES_MAX:
             self._code.load_additions(report[1:])
-            self._dismiss_spare()
+            self._dismiss_spares()
+
+    def _reuse(self, worker: _Worker) -> None:
+        if worker.launcher is not None:
+            worker.launcher.close()
+            worker.launcher = None
+        self._spares.append(worker)
+        if not self._is_accepting:
+            self._dismiss_spares()
 
     def _reap(self, worker: _Worker) -> None:
         _, status = os.waitpid(worker.pid, 0)
         if worker.launcher is not None and os.WIFSIGNALED(status):
             send_number(worker.launcher, -os.WTERMSIG(status))
-        if worker is self._spare:
+        if worker in self._spares:
             self._stop_accepting()
         self._poller.unregister(worker.control)
         del self._workers[worker.control.fileno()]
@@ -157,10 +167,9 @@ class _Server:
                 os.kill(worker.pid, signal.SIGSTOP if must_stop else signal.SIGCONT)
             worker.is_stopped = must_stop
 
-    def _dismiss_spare(self) -> None:
-        if self._spare is not None:
-            self._spare.control.shutdown(socket.SHUT_WR)
-            self._spare = None
+    def _dismiss_spares(self) -> None:
+        while self._spares:
+            self._spares.pop().control.shutdown(socket.SHUT_WR)
 
     def _stop_accepting(self) -> None:
         if self._is_accepting:
@@ -168,7 +177,7 @@ class _Server:
             self._poller.unregister(self._listener)
             self._poller.unregister(self._owner_pidfd)
             self._listener.close()
-            self._dismiss_spare()
+            self._dismiss_spares()
 
 
 def main() -> NoReturn:

@@ -10,7 +10,7 @@ import signal
 import struct
 import sys
 from _socket import CMSG_SPACE, MSG_CTRUNC, MSG_NOSIGNAL, MSG_WAITALL, socket
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from importlib import import_module
 from typing import NamedTuple, NoReturn
 
@@ -23,6 +23,11 @@ RUN_DIRECTLY = 256
 FLUSH_FAILED = 120
 """Python's own exit code if it cannot flush the standard streams."""
 REPORT_BYTES_MAX = 1 << 16
+FINISHED = b"\0"
+READY = b"\1"
+"""A worker's messages to the server. The code that it had to load follows FINISHED."""
+COMMANDS_MAX = 200
+"""Limits a worker's garbage, and its CPU time under `ulimit -t`."""
 _ALL_SIGNALS = _signal.valid_signals()
 
 
@@ -43,11 +48,32 @@ def send_number(connection: socket, number: int) -> None:
 
 
 def run_worker(server: socket, code: LoadedCode) -> None:
-    """Wait for the server to pass a launcher's connection, and run its command."""
-    _, descriptors = _receive(server)
-    if not descriptors:
-        return
-    launcher = socket(fileno=descriptors[0])
+    """Run the command of each launcher whose connection the server passes, until one may have left some state."""
+    for count in range(1, COMMANDS_MAX + 1):
+        _, descriptors = _receive(server)
+        if not descriptors:
+            return
+        with ExitStack() as restore:
+            server, launcher, exit_code = _serve(server, socket(fileno=descriptors[0]), restore)
+            _signal.pthread_sigmask(signal.SIG_BLOCK, _ALL_SIGNALS)
+        _close_other_descriptors(server, launcher)  # The caller's locks and mounts must be free when it continues.
+        os.chdir("/")
+        additions = code.report_additions()
+        with suppress(OSError):  # The server has exited.
+            server.send(FINISHED + additions, MSG_NOSIGNAL)
+        send_number(launcher, exit_code & 0xFF)
+        if not repeated_commands.is_stateless or exit_code or additions or count == COMMANDS_MAX:
+            os._exit(0)
+        repeated_commands.is_stateless = False
+        launcher.recv(1)  # Until the launcher exits, it can forward signals, which must not reach the next command.
+        launcher.close()
+        if _signal.sigpending():
+            return
+        server.send(READY, MSG_NOSIGNAL)
+
+
+def _serve(server: socket, launcher: socket, restore: ExitStack) -> tuple[socket, socket, int]:
+    """Run a launcher's command. Return both connections, whose descriptors have changed, and the exit code."""
     _signal.pthread_sigmask(signal.SIG_BLOCK, _ALL_SIGNALS)
     send_number(launcher, os.getpid())
     try:
@@ -57,19 +83,33 @@ def run_worker(server: socket, code: LoadedCode) -> None:
         server = _move_socket(server, first_private)
         directory, lifeline, *inherited = (_move(descriptor, first_private) for descriptor in descriptors)
         _exit_with_launcher(lifeline)
+        restore.callback(lambda: fcntl.fcntl(lifeline, fcntl.F_SETFL, 0))  # The launcher has a copy of it.
+        _remember_state(request, restore)
         _adopt_state(request, directory, inherited)
     except OSError, ValueError:
         _decline(launcher)
     if any("/dev/tty" in argument for argument in request.arguments):  # A worker has no controlling terminal.
         _decline(launcher)
     repeated_commands.decline = lambda: _decline(launcher)
-    exit_code = _run(request)
-    os.closerange(0, first_private)  # The caller's locks and mounts must be free when the launcher exits.
-    os.chdir("/")
-    with suppress(OSError):  # The server has exited.
-        server.send(b"\0" + code.report_additions(), MSG_NOSIGNAL)
-    send_number(launcher, exit_code & 0xFF)
-    os._exit(0)
+    return server, launcher, _run(request)
+
+
+def _remember_state(request: Request, restore: ExitStack) -> None:
+    """Have `restore` reset what the next request does not replace."""
+    for number in request.ignored_signals:
+        restore.callback(_signal.signal, number, _signal.getsignal(number))
+    for name in ("stdin", "stdout", "stderr"):
+        restore.callback(setattr, sys, name, getattr(sys, name))
+    restore.callback(setattr, sys, "meta_path", sys.meta_path[:])
+    if locale := os.environ.get("LC_CTYPE"):
+        restore.callback(lambda: os.environ.update(LC_CTYPE=locale))
+
+
+def _close_other_descriptors(*kept: socket) -> None:
+    low, high = sorted(connection.fileno() for connection in kept)
+    os.closerange(0, low)
+    os.closerange(low + 1, high)
+    os.closerange(high + 1, high + 1 + 2 * DESCRIPTORS_MAX)
 
 
 def _decline(launcher: socket) -> NoReturn:

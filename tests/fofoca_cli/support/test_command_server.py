@@ -123,6 +123,39 @@ def test_worker_has_the_state_of_its_caller(shared: Commands, prefix: str) -> No
     assert shared.output(f"FOFOCA_COMMAND_SERVER=off; {line}") == f"0 {served_state}"
 
 
+def reused(commands: Commands, first: str, second: str) -> str:
+    """Repeat two commands until one worker runs both. Each prints its PID first. Return the second one's output."""
+
+    def attempt() -> str:
+        earlier, later = commands.output(f"({first}); sleep 0.1; {second}").splitlines()
+        worker, _, output = later.partition(" ")
+        return output if worker == earlier else ""
+
+    return eventually("one worker has run both commands", attempt)
+
+
+def test_stateless_command_leaves_its_worker_as_it_was(shared: Commands) -> None:
+    prefix = "cd /usr; umask 027; exec 3</dev/null 70</dev/null; trap '' INT HUP; A=1"
+    code = 'print(os.getpid()); del os.environ["LC_CTYPE"]; sys.stdout.reconfigure(errors="replace")'
+    code += "; sys.meta_path.append(sys.meta_path[0]); repeated_commands.is_stateless = True"
+    line = "probe 'print(os.getpid(), ascii(state()), len(sys.meta_path))'"
+    _, direct_state = shared.output(f"export FOFOCA_COMMAND_SERVER=off; {line}").split(" ", 1)
+    assert reused(shared, f"{prefix} probe '{code}'", line) == direct_state
+
+
+def test_worker_is_not_reused_after_other_commands(shared: Commands) -> None:
+    line = "probe 'print(os.getpid(), repeated_commands.is_stateless)'"
+    assert reused(shared, "probe 'print(os.getpid()); repeated_commands.is_stateless = True'", line) == "False"
+    assert len(set(shared.output(f"{line}; sleep 0.1; " * 4).splitlines())) == 4
+
+
+def test_late_signal_does_not_reach_the_next_command(fresh: Commands) -> None:
+    fresh.output(SERVER)
+    late = "signal.pthread_sigmask(signal.SIG_BLOCK, [15]); os.kill(os.getpid(), 15)"
+    line = f"probe '{late}; repeated_commands.is_stateless = True'; sleep 0.1; probe 'print(1)'; "
+    assert fresh.output(line * 3).split() == ["1"] * 3
+
+
 def test_process_substitution_and_input_are_readable(shared: Commands) -> None:
     line = "echo a | probe 'print(server() > 0, input(), open(sys.argv[2]).read())' <(echo b)"
     assert shared.output(line) == "True a b"
