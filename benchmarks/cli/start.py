@@ -12,16 +12,12 @@ A temporary account runs the agent's commands in a one-node lab, so the script r
 import argparse
 import json
 import sys
-import time
 from pathlib import Path
 
-from fofoca_cli.lab import layout
-from node.host.public_programs import PROGRAMS_DIRECTORY, public_python
+from node.host.public_programs import public_python
 
 sys.path.append(str(Path(__file__).parents[1] / "queue"))
-from steps import fofoca_lab
-
-INSTALL_TIMEOUT_S = 120
+from steps import fofoca_lab, installed_programs
 
 
 def main() -> None:
@@ -33,10 +29,7 @@ def main() -> None:
     options = parser.parse_args()
     program = Path(__file__).with_name("command_costs.py").read_text()
     with fofoca_lab(nodes=1) as (run, _):
-        commands = layout.users_socket("n1").parent / PROGRAMS_DIRECTORY
-        deadline_s = time.monotonic() + INSTALL_TIMEOUT_S
-        while not (commands / "srun").exists() and time.monotonic() < deadline_s:
-            time.sleep(0.1)
+        commands = installed_programs()
         rows = json.loads(run([public_python(commands), "-IS", "-c", program, str(commands), str(options.runs)]))
     if options.json:
         print(json.dumps(rows))

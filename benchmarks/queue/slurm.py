@@ -113,6 +113,8 @@ class Slurm:
     def __init__(self, top: Path, env: Mapping[str, str]) -> None:
         self._top = self.directory = top
         self._env = dict(env)
+        self.prefix = ["env", f"SLURM_CONF={env['SLURM_CONF']}"]
+        """The words that let a command reach this cluster."""
 
     def array(self, count: int) -> float:
         """Run an array of `count` empty jobs, and return the seconds from calling sbatch until the last job

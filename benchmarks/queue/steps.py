@@ -16,6 +16,7 @@ import pwd
 import shutil
 import subprocess
 import sys
+import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
@@ -24,7 +25,11 @@ import slurm
 from goals import Goal, as_json, show
 from lab import HA_NODES, lab, percentile
 
+from fofoca_cli.lab import layout
+from node.host.public_programs import PROGRAMS_DIRECTORY
+
 CPUS = 8
+INSTALL_TIMEOUT_S = 120
 SCRIPT = """#!/bin/bash
 #SBATCH -N 1 -n {cpus} --mem=512M
 now() {{ date +%s%N; }}
@@ -69,9 +74,27 @@ def main() -> None:
 
 @contextmanager
 def fofoca_lab(nodes: int = HA_NODES, cpus: int = CPUS) -> Iterator[tuple[Run, Path]]:
-    """Start a lab, and yield a function that runs commands under a temporary account, and that account's home
-    directory.
-    """
+    """Like `fofoca_host`, but yield a function that runs a command."""
+    with fofoca_host(nodes, cpus) as (as_user, home):
+
+        def run(words: Sequence[str]) -> str:
+            return subprocess.run([*as_user, *words], stdout=subprocess.PIPE, text=True, check=True, cwd=home).stdout
+
+        yield run, home
+
+
+def installed_programs() -> Path:
+    """Wait until the first agent has installed the users' commands, and return their directory."""
+    directory = layout.users_socket("n1").parent / PROGRAMS_DIRECTORY
+    deadline_s = time.monotonic() + INSTALL_TIMEOUT_S
+    while not (directory / "srun").exists() and time.monotonic() < deadline_s:
+        time.sleep(0.1)
+    return directory
+
+
+@contextmanager
+def fofoca_host(nodes: int, cpus: int) -> Iterator[tuple[list[str], Path]]:
+    """Start a lab, and yield the words that run a command under a temporary account, and its home directory."""
     name = f"bench{os.getpid() % 100_000}"
     commands = Path(f"/tmp/fofoca-bench-{os.getpid()}")
     fofoca = shutil.which("fofoca") or str(Path(__file__).parents[2] / ".venv/bin/fofoca")
@@ -81,13 +104,7 @@ def fofoca_lab(nodes: int = HA_NODES, cpus: int = CPUS) -> Iterator[tuple[Run, P
         with lab(nodes, cpus, "lxc"):
             subprocess.run([fofoca, "slurm", "install", commands], check=True, stdout=subprocess.DEVNULL)
             path = f"PATH={commands}:{os.environ['PATH']}"
-            as_user = [fofoca, "lab", "exec", "n1", "--", "runuser", "-u", name, "--", "env", f"HOME={home}", path]
-
-            def run(words: Sequence[str]) -> str:
-                done = subprocess.run([*as_user, *words], stdout=subprocess.PIPE, text=True, check=True, cwd=home)
-                return done.stdout
-
-            yield run, home
+            yield [fofoca, "lab", "exec", "n1", "--", "runuser", "-u", name, "--", "env", f"HOME={home}", path], home
     finally:
         shutil.rmtree(commands, ignore_errors=True)
         subprocess.run(["userdel", "--remove", name], check=False, capture_output=True)

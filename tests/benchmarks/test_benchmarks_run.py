@@ -221,6 +221,7 @@ def test_ledger_benchmark_runs():
         ("queue/single.py --rounds 1 --runtimes lxc", {"WARM_UP": 0}),
         ("queue/workflows.py --jobs 2 --systems fofoca", {"WARM_UP_JOBS": 1, "SETTLE_S": 0}),
         ("cli/start.py --runs 1", {}),
+        ("everyday/run.py --scale 0 --only 'list,cancel,array command'", {"GROWTH": 2, "SETTLE_S": 0}),
         ("queue/steps.py --steps 8 --calls 1", {"STARTS": 1}),
         ("queue/mpi_start.py --ranks 2 --rounds 1 --steps 1", {}),
         ("gateway/compare.py --only cold --starts 1 --at-once 2", {}),
