@@ -46,7 +46,7 @@ CHAIN = r"""{ printf '[jobs.s0]\ncommand = "true"\n'
 repeat 'printf "[jobs.s$i]\nneeds = [\"s$((i / 2))\"]\ncommand = \"true\"\n"'; } >flow.toml"""
 FILES = "mkdir data; repeat 'echo $i $PWD >data/$i'"
 WAIT = "fofoca job wait $(cat ids)"
-HOST_JOB = '"argv": ["true"], "image": "host"'
+HOST_JOB = '"argv": ["true"], "image": "host", "network": "auto"'
 
 OPERATIONS = (
     Operation(
