@@ -40,6 +40,8 @@ def _is_short(args: list[str]) -> bool:
     if any(word.startswith(LONG_OPTIONS) for word in args):
         return False
     match args:
+        case ["secret", *_] | ["job", "results", *_]:
+            return True
         case ["job", word, *_]:
             return word in SHORT_COMMANDS or word[:1].isdecimal()
         case ["nodes", *options] | ["node", "ls", *options]:

@@ -9,6 +9,7 @@ import click
 from fofoca.documents import SecretDocument, SecretRequestBody
 from fofoca_cli import output
 from fofoca_cli.support import connect
+from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.exit_codes import CommandError
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
@@ -33,6 +34,8 @@ def secret() -> None:
 @connect.connection_options
 def create(name: str, file: BinaryIO, replace: bool, owner: str | None) -> None:
     """Store the content of FILE as a secret. Use - for standard input."""
+    if file.isatty():
+        require_own_process()
     content = file.read(SECRET_BYTES_MAX + 1)
     if len(content) > SECRET_BYTES_MAX:
         raise CommandError(f"Cannot store {name}: a secret has at most {SECRET_BYTES_MAX:,} bytes.")

@@ -211,7 +211,7 @@ def test_command_is_not_repeated_after_the_handover(shared: Commands) -> None:
         assert "outcome is unknown" in errors
 
 
-@pytest.mark.parametrize("command", ["scontrol", "sbatch --wait"])
+@pytest.mark.parametrize("command", ["scontrol", "sbatch --wait", "fofoca secret create key - </dev/ptmx"])
 def test_long_command_runs_in_the_process_of_its_caller(shared: Commands, command: str) -> None:
     with shared.start(f"exec {command}") as launcher:
         assert eventually("Python has replaced the launcher", lambda: "-IS" in psutil.Process(launcher.pid).cmdline())
