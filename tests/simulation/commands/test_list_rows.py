@@ -129,12 +129,19 @@ def test_alike_jobs_share_one_summary_and_get_their_own_rows(shell, monkeypatch)
     assert len(described) <= 3
 
     begin_unix_s = shell.api().get("/v1/jobs").json()[-1]["submitted_unix_s"] + 20
+    own_shapes = []
     for user in (*users, *users):
-        for options in ("-c2", "--hold", "--exclusive", "-p main,other", "-a 0-3%1"):
-            job = user.output(f"sbatch --parsable --mem=16M {options} --wrap true")
-        shell.output(f"scontrol hold {job.strip()}_[0-3]")
+        for options in ("-c2", "--hold", "--exclusive", "-a 0-1%1"):
+            job = int(user.output(f"sbatch --parsable --mem=16M {options} --wrap true"))
+        for index in (0, 1):
+            shell.output(f"scontrol hold {job}_{index}")
         submit(shell, {**SMALL, "queueing": {"begin_unix_s": begin_unix_s}})
+        own_shapes.append(int(user.output("sbatch --parsable --mem=16M -p main,other --wrap true")))
+        own_shapes += submit(shell, {**SMALL, "placement": {"per_node": 1}})
+        own_shapes += submit(shell, {**SMALL, "files": {"volumes": [{"name": "data", "target": "/data"}]}})
         shell.advance(20)
+    described.clear()
     shared = shell.api().get("/v1/jobs?tasks=all").json()
+    assert set(own_shapes) <= set(described)
     monkeypatch.setattr(job_rows, "likeness", lambda _: None)
     assert shared == shell.api().get("/v1/jobs?tasks=all").json()
