@@ -9,8 +9,8 @@ import click
 from fofoca.documents import SecretDocument, SecretRequestBody
 from fofoca_cli import output
 from fofoca_cli.support import connect
-from fofoca_cli.support.repeated_commands import require_own_process
 from fofoca_cli.support.exit_codes import CommandError
+from fofoca_cli.support.repeated_commands import require_own_process
 from scheduler.model.spec.files import SECRET_BYTES_MAX
 
 owner_option = click.option("--owner", metavar="USER", help="Act on this user's secrets (operators only).")
