@@ -32,11 +32,11 @@ def act(lab):
     with Browser(host=urlsplit(link).hostname) as browser:
         browser.open(link)
 
-        def click(page: str, action: str, name: str = "") -> None:
+        def click(page: str, action: str, name: str = "", *, within: str = "") -> None:
             browser.run("location.hash = '#/images'")  # A page loads at once only when it is opened.
             browser.until_text("Images", "h1")
             browser.run(f"location.hash = '#/{page}'")
-            browser.click(f"[data-act={action}]")
+            browser.click(f"{within} [data-act={action}]")
             browser.confirm(name)
 
         browser.until_text("Cluster", "h1")
@@ -145,5 +145,5 @@ def test_ingress_and_backup_actions(lab, act):
     lab.ok("run", *SMALL, "--volume", "saved:/d", "--", "touch", "/d/file")
     lab.ok("volume", "backup", "set", "saved", "--every", "never")
     lab.ok("volume", "backup", "create", "saved")
-    act("backups", "restore", "saved")
+    act("backups", "restore", "saved", within="tr[data-key='lab/saved']")  # Automatic backups can add rows.
     until(lab, "operation", kind="restore", state="succeeded")
