@@ -371,6 +371,8 @@ class _Forecast(Machines):
         return phase_of(task) in LIVE and task.admitted and task.node in self._nodes
 
     def _task(self, task: TaskRecord) -> TaskRecord:
+        # A snapshot omits earlier attempts, so one that was lost with its node cannot be reinstated.
+        task = msgspec.structs.replace(task, tries_before_loss=None)
         if self._is_running(task) or phase_of(task) not in LIVE:
             return msgspec.structs.replace(task, boot_epoch=1, leaving="")
         # The task's admission is unconfirmed, or its node is missing from the snapshot.
