@@ -349,7 +349,7 @@ def list_services(owner: str | None, wide: bool, as_json: bool) -> None:
             service["name"],
             service["owner"],
             service["version"],
-            display_state(service, on_terminal=output.terminal_columns() is not None),
+            display_state(service),
             ready_count(service),
             service["image"],
             " ".join(service["publish"]),

@@ -40,7 +40,8 @@ def _status(service: ServiceDocument, *, is_paused: bool) -> str:
     if service["instances"] and all(instance.get("paused") for instance in service["instances"]):
         return "paused"
     if service["state"] == "degraded" and not service["ready"]:
-        return "unconfirmed" if service.get("unconfirmed") else "down"
+        # A failed host looks like a frozen agent, whose instances still serve.
+        return "down (unconfirmed)" if service.get("unconfirmed") else "down"
     return service["state"]
 
 

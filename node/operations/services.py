@@ -321,10 +321,8 @@ def _deployment_error(status: ServiceDocument, version: int) -> str:
     return f"{status['name']} is running version {status['version']}, because another deployment superseded yours."
 
 
-def display_state(status: ServiceDocument, *, on_terminal: bool = False) -> str:
-    """Return the API's `status`. Scripts expect `down` if no instance is ready, even if the agent is only frozen."""
-    words = described(status)["status"]
-    return "down" if words == "unconfirmed" and not (on_terminal or status["ready"]) else words
+def display_state(status: ServiceDocument) -> str:
+    return described(status)["status"]
 
 
 def ready_count(status: ServiceDocument) -> str:

@@ -56,14 +56,14 @@ def test_failure_groups_name_the_member_that_failed(shell):
 
 
 @with_shell
-def test_service_of_a_frozen_agent_is_unconfirmed(shell, monkeypatch):
+def test_service_of_a_frozen_agent_is_unconfirmed(shell):
     shell.start_cluster([HostSpec()] * 3)
     shell.ok("service", "deploy", "web", "--image", IMAGE, "--constraint", "node=n3", "--", "serve")
     assert "unconfirmed" not in shell.api().get_service("web").json()
     shell.cluster.hosts["n3"].freeze()
     eventually("n3 has failed", lambda: " down " in shell.output("fofoca service ls"))
-    monkeypatch.setattr("fofoca_cli.output.terminal_columns", lambda *_: 200)
-    assert " unconfirmed " in shell.output("fofoca service ls")
+    assert shell.api().get_service("web").json()["status"] == "down (unconfirmed)"
+    assert " down (unconfirmed) " in shell.output("fofoca service ls")
 
 
 @with_shell
