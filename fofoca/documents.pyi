@@ -476,7 +476,6 @@ class ForecastJobDocument(TypedDict):
     tasks: int
     now: str
     then: str
-    effect: str
 
 class ForecastWaitsDocument(TypedDict):
     started_jobs: int

@@ -23,7 +23,6 @@ from node.api.schema.what_if_documents import (
     WhatIfInput,
     WhatIfOutput,
 )
-from scheduler.model.formatting import format_duration
 from sim.errors import BadValue, SimulationError
 from sim.planning.live_snapshot import Live
 from sim.planning.what_if import HORIZON_S, Addition, Changes, Comparison, Future, Wait, list_assumptions, what_if
@@ -59,7 +58,6 @@ def _forecast(request: WhatIfInput) -> WhatIfDocument:
                 tasks=new.waiting,
                 now=format_start_range(old, now, HORIZON_S),
                 then=format_start_range(new, then, HORIZON_S),
-                effect=_effect(old, new, is_complete=now.complete and then.complete),
             )
             for old, new in pairs[:SHOWN_MAX]
         ],
@@ -91,20 +89,6 @@ def _difference_s(old: Wait, new: Wait) -> float:
     if old.last_s is None or new.last_s is None:
         return 0.0 if old.started == new.started else inf
     return abs(new.last_s - old.last_s)
-
-
-def _effect(old: Wait, new: Wait, *, is_complete: bool) -> str:
-    if old.last_s is not None and new.last_s is not None:
-        if (minutes := round(_difference_s(old, new) / 60)) == 0:
-            return "none"
-        return f"about {format_duration(60 * minutes)} {'earlier' if new.last_s < old.last_s else 'later'}"
-    if not is_complete:
-        return "unknown"
-    if old.started == new.started:
-        return "none"
-    if new.started > old.started:
-        return "more tasks start" if old.started else "starts only with the change"
-    return "fewer tasks start" if new.started else "no longer starts"
 
 
 def _waits(future: Future, compared: Collection[int]) -> ForecastWaitsDocument:

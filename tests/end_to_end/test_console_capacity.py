@@ -122,18 +122,18 @@ def test_forecast_agrees_with_the_command(
     printed = lab.ok("sim", "what-if", *options.split(), "--json").json
     now, then = (next(job for job in printed[side]["jobs"] if job["name"] == "next") for side in ("now", "then"))
     row = cells(browser, f"[data-key=forecast] [data-key='{now['job']}']")
-    assert then["last_s"] < 10
-    effect = re.fullmatch(r"about (?:1h|(\d+)m) earlier", row["effect of the change"])
-    assert int(effect[1] or 60) == pytest.approx(now["last_s"] / 60, abs=1)
+    assert (then["last_s"] < 10, row["with the change"]) == (True, "immediately")
+    assert int(row["today"].removeprefix("in ").partition("m")[0]) == pytest.approx(now["last_s"] // 60, abs=1)
     unstarted = str(sum(job["last_s"] is None for job in printed["then"]["jobs"]))
     assert cells(browser, "[data-key=unstarted_jobs]")["with the change"] == unstarted == "1"
     look(browser, "capacity")
 
 
 def test_job_has_the_same_expected_start_on_all_pages(lab: CommandLine, browser: Browser) -> None:
-    def minutes(selector: str) -> int:
-        browser.until_text("in about", selector)
-        return int(re.search(r"in about (?:1h|(\d+)m)", browser.text(selector))[1] or 60)
+    def minutes(selector: str) -> list[int]:
+        browser.until_text("by earlier run times", selector)
+        found = re.search(r"in about (?:1h|(\d+)m).*; (?:1h|(\d+)m) by time limits", browser.text(selector))
+        return [int(number or 60) for number in found.groups()]
 
     job = job_id(lab, "next")
     show(browser, f"jobs/{job}", "Why is this pending?")
@@ -143,8 +143,9 @@ def test_job_has_the_same_expected_start_on_all_pages(lab: CommandLine, browser:
     in_the_list = minutes(f".job-list [data-key='{job}']")
     show(browser, "capacity", "What if")
     forecast(browser, count=1)
-    in_capacity = minutes(f"[data-key=forecast] [data-key='{job}']")
-    assert [in_the_list, in_capacity] == pytest.approx([on_its_page] * 2, abs=1)
+    today = cells(browser, f"[data-key=forecast] [data-key='{job}']")["today"]
+    assert in_the_list == pytest.approx(on_its_page, abs=1)
+    assert int(today.removeprefix("in ").partition("m")[0]) == pytest.approx(on_its_page[1], abs=2)
 
 
 def test_forecast_reports_bad_input_and_displaced_tasks(browser: Browser) -> None:

@@ -34,10 +34,30 @@ def test_dialogs_follow_the_update_order_and_the_mode(lab, browser):
     lab.ok("service", "deploy", "everywhere", *SMALL, "--global", "--", "sleep", 600)
     visit(browser, "services/lab/everywhere")
     browser.until_text("everywhere", "h1")
+    browser.click("[data-act=restart]")
+    browser.until_text("those on cordoned nodes only stop", "#dialog")
+    browser.click("#dialog [type=button]")
     browser.click("[data-act=scale]")
     browser.until_text("a global service runs one instance on each node", "body")
     for name in ("solo", "everywhere"):
         lab.ok("service", "rm", name)
+
+
+def test_running_job_lists_only_its_current_nodes(lab, browser):
+    job = lab.submit(*SMALL, "--array", "0-1", "--apart", "self", "--", "sleep", 600)
+    eventually("both tasks run", lambda: lab.job(job)["counts"]["running"] == 2)
+    kept = lab.task(job)["node"]
+    lab.ok("job", "cancel", f"{job}.1")
+    eventually("one task runs", lambda: lab.job(job)["counts"]["running"] == 1)
+    visit(browser, "queue/running")
+    cell = f"[data-key='{job}'] td[data-label=nodes]"
+    browser.until_text(kept, cell)
+    assert browser.text(cell) == kept
+    browser.run(f"location.hash = '#/jobs/{job}'")
+    browser.click("[data-act=cancel]")
+    browser.until_text("Jobs that need its success will not start", "#dialog")
+    browser.confirm(lab.job(job)["name"])
+    eventually("it is cancelled", lambda: lab.job(job)["state"] == "cancelled")
 
 
 def test_usage_of_brief_tasks_and_of_reruns(lab, browser):

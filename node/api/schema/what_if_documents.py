@@ -36,10 +36,7 @@ class ForecastWaitsDocument(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class ForecastJobDocument(msgspec.Struct, frozen=True, kw_only=True):
-    """A waiting job's start without (`now`) and with (`then`) the changes, in the words of `fofoca sim what-if`.
-
-    `effect` is their difference for the job's last task, such as `about 2h earlier` or `none`.
-    """
+    """A waiting job's start without (`now`) and with (`then`) the changes, in the words of `fofoca sim what-if`."""
 
     job: int
     name: str
@@ -47,7 +44,6 @@ class ForecastJobDocument(msgspec.Struct, frozen=True, kw_only=True):
     tasks: int
     now: str
     then: str
-    effect: str
 
 
 class WhatIfDocument(msgspec.Struct, frozen=True, kw_only=True):

@@ -148,11 +148,18 @@ def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell,
     assert assumption in post(shell).json()["assumed"]
 
 
+@pytest.mark.parametrize("ha", [False, True])
 @with_shell
-def test_forecast_reports_the_effect_on_each_start(shell: Shell, child: Child) -> None:
-    start_with_backlog(shell)
-    assert [job["effect"] for job in post(shell).json()["jobs"]] == ["none"] * 4
-    added = [job["effect"] for job in post(shell, add={"n1": 1}).json()["jobs"]]
-    assert (added[0], added[-1]) == ("about 1h earlier", "none"), added
-    assert post(shell, remove=["n2"]).json()["jobs"][0]["effect"].endswith(" later")
-    assert {job["effect"] for job in post(shell, remove=["n1", "n2"]).json()["jobs"]} == {"no longer starts"}
+def test_forecast_works_while_a_host_is_failed(shell: Shell, child: Child, ha: bool) -> None:
+    shell.start_cluster([HostSpec(cpus=2)] * 3, ha=ha)
+    small = ("--image", IMAGE, "--cpu", "100m")
+    shell.ok("service", "deploy", "db", *small, "--volume", "data:/data", "--constraint", "node=n2", "--", "serve")
+    shell.ok("service", "deploy", "each", *small, "--global", "--", "serve")
+    for node in ("n1", "n2", "n3") * 2:
+        shell.at(node).submit("--image", IMAGE, "--cpu", "1", "--time", "1h", "--array", "1-2", "--", "serve")
+    shell.advance(10)
+    shell.cluster.hosts["n2"].power_cut()
+    for wait_s in (20, 200):
+        shell.advance(wait_s)
+        result = post(shell, add={"n1": 1}).json()
+        assert result["then"]["mean_wait_s"] < result["now"]["mean_wait_s"]

@@ -2,7 +2,7 @@
 
 import { confirm } from './dialog.js';
 import { h } from './dom.js';
-import { bytes, duration } from './format.js';
+import { bytes, duration, sentence, withWarnings } from './format.js';
 import { link } from './url.js';
 
 const MIB = 1 << 20;
@@ -20,7 +20,7 @@ export async function perform(context, action) {
     const path = typeof action.path === 'function' ? action.path(values) : action.path;
     const response = await sendWithConsent(context, { ...action, path }, action.body?.(values), ['ask', ...action.accepts?.(values) ?? []]);
     if (!response) return null;
-    context.showStatus([`${action.yes}: request accepted.`, ...(response.warnings ?? [])].join(' Warning: '));
+    context.showStatus(withWarnings(`${action.yes}: request accepted`, response));
     return response;
   } catch (error) {
     context.showStatus(error.status ? error.message : `${error.message}. Check whether the request took effect before you repeat it.`, true);
@@ -37,7 +37,7 @@ async function sendWithConsent(context, action, body, consent) {
   } catch (error) {
     if (error.problem?.code !== 'confirmation-required') throw error;
     const { warnings, warning_codes: codes } = error.problem;
-    const accepted = await confirm({ question: 'Continue despite the risk?', detail: warnings.join(' '), yes: action.yes });
+    const accepted = await confirm({ question: 'Continue despite the risk?', detail: warnings.map(sentence).join(' '), yes: action.yes });
     return accepted && sendWithConsent(context, action, body, [...consent, ...codes]);
   }
 }
@@ -48,7 +48,7 @@ export const ownedPath = (kind, { name, owner }, verb = '') =>
 
 function rerunFields({ name, asked }) {
   const field = (label, key, previous) => h('label', {}, label, h('input', { name: key, type: 'number', min: 1 }), h('small', { class: 'note' }, `Previously ${previous}`));
-  const unit = asked.directory || asked.flexible?.per_task ? 'node' : 'task';
+  const unit = (asked.directory && (asked.tasks > 1 || asked.nodes)) || asked.flexible?.per_task ? 'node' : 'task';
   return [
     h('div', { class: 'pair' },
       field(`Memory per ${unit} (MiB)`, 'memory', bytes(asked.memory_bytes ?? 0)),
@@ -68,7 +68,7 @@ export async function rerun(context, job, failed, { editable = false } = {}) {
   });
   if (!response) return;
   const ids = Object.values(response.jobs);
-  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), [`The rerun is job ${ids.join(', ')}.`, ...(response.warnings ?? [])].join(' Warning: '));
+  context.go(link(`${inWorkflow ? 'workflows' : 'jobs'}/${ids[0]}`), withWarnings(`The rerun is job ${ids.join(', ')}`, response));
 }
 
 /** Let the browser save a Blob as a file. */

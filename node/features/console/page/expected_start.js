@@ -14,17 +14,19 @@ export const loadForecast = (api, ids, signal) => api.get(`/v1/queue/starts?ids=
 /**
  * Return a job's `{ text, details }`, or null if nothing is known.
  *
- * `byLimitsS` is the start that follows from the time limits. It is shown only if the cluster makes no forecasts.
+ * `byLimitsS` is the start that follows from the time limits, as on the timeline. The forecast uses earlier run times.
  */
 export function expectedStart(forecast, id, byLimitsS) {
   const start = forecast?.jobs.find(({ job }) => job === id);
   if (!start) {
-    if (forecast?.status === 'off' && typeof byLimitsS === 'number') return { text: `in about ${rounded(byLimitsS)}`, details: 'by the time limits of other jobs' };
+    if (forecast?.status === 'off' && typeof byLimitsS === 'number') return { text: `in about ${rounded(byLimitsS)}`, details: 'by time limits' };
     return forecast?.status === 'computing' ? { text: 'being calculated', details: '' } : null;
   }
   if (start.start_in_s === null) return { text: 'unknown', details: start.note };
   const range = `${rounded(start.earliest_in_s)} ${start.latest_in_s === null ? 'or later' : `to ${rounded(start.latest_in_s)}`}`;
-  return { text: `in about ${rounded(start.start_in_s)}`, details: [range, forecastAge(forecast.age_s)].filter(Boolean).join(', '), note: start.note };
+  const likely = [`${range} by earlier run times`, forecastAge(forecast.age_s)].filter(Boolean).join(', ');
+  const details = typeof byLimitsS === 'number' ? `${likely}; ${rounded(byLimitsS)} by time limits` : likely;
+  return { text: `in about ${rounded(start.start_in_s)}`, details, note: start.note };
 }
 
 /** Draw the result of `expectedStart` in a table. */

@@ -63,3 +63,8 @@ export const plural = (count, one, many = `${one}s`) => `${count.toLocaleString(
 function trimmed(value, digits) {
   return value.toFixed(digits).replace(/(\.\d*?)0+$/, '$1').replace(/\.$/, '');
 }
+
+export const sentence = (text) => (text.endsWith('.') ? text : `${text}.`);
+
+/** Return a message, followed by the warnings of an API response. */
+export const withWarnings = (message, { warnings = [] }) => [message, ...warnings].map(sentence).join(' Warning: ');

@@ -11,9 +11,11 @@ export const rootVolume = ({ name }) => `container.${name}`;
 
 export const isContainer = (service) => service.volumes?.includes(rootVolume(service)) ?? false;
 
-export const isUnhealthy = ({ status }) => ['failed', 'failed, paused', 'down', 'unconfirmed', 'degraded'].includes(status);
+const mainWord = (status) => status.split(/[, ]/)[0];
 
-export const serviceBadge = ({ status }) => badge(status, status.split(',')[0]);
+export const isUnhealthy = ({ status }) => ['failed', 'down', 'unconfirmed', 'degraded'].includes(mainWord(status));
+
+export const serviceBadge = ({ status }) => badge(status, mainWord(status));
 
 export const serviceLink = ({ owner, name }) => link(`services/${encodeURIComponent(owner)}/${encodeURIComponent(name)}`);
 
@@ -56,7 +58,7 @@ export function serviceActions(context) {
     restart: {
       label: 'Restart', when: (service) => service.replicas > 0,
       run: withCurrent((service) => send(service, 'restart', { question: `Restart ${service.name}?`,
-        detail: `All instances will be replaced. ${replacement(service, service.version)}`, yes: 'Restart' })),
+        detail: `All instances will be replaced${isGlobal(service) ? ', except that those on cordoned nodes only stop' : ''}. ${replacement(service, service.version)}`, yes: 'Restart' })),
     },
     rollback: {
       label: 'Roll back', when: (service) => !isContainer(service) && service.previous_version > 0,

@@ -85,7 +85,7 @@ export function capacity(context) {
     title: 'Capacity',
     everyMs: 10_000,
     async load(signal) {
-      [{ data: figures }, nodes] = await Promise.all([context.api.list('/v1/capacity', { signal }), context.nodes(signal), forecast.load(signal)]);
+      [{ data: figures }, nodes] = await Promise.all([context.api.list('/v1/capacity', { signal }), context.nodes(signal)]);
       const load = (node) => (node.state === 'alive' ? utilization(node, 'load') : -1);
       const found = nodes.filter((node) => node.name.toLowerCase().includes(param('filter').toLowerCase()))
         .sort((a, b) => load(b) - load(a) || a.name.localeCompare(b.name, 'en', { numeric: true }));

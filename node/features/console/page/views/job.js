@@ -211,7 +211,8 @@ export function job(context, id) {
     draw,
     stop: () => tail.stop(),
     acts: {
-      cancel: () => confirmAction(`Cancel job ${id}${data.runs?.length > 1 ? ' with all of its runs' : ''}?`, 'Running tasks will be stopped and pending tasks cancelled.', 'Cancel the job', 'DELETE'),
+      cancel: () => confirmAction(`Cancel job ${id}${data.runs?.length > 1 ? ' with all of its runs' : ''}?`,
+        'Running tasks will be stopped and pending tasks cancelled. Jobs that need its success will not start.', 'Cancel the job', 'DELETE'),
       hold: () => confirmAction(`Hold job ${id}?`, 'Pending tasks will not start. Running tasks continue.', 'Hold', 'POST', 'hold'),
       release: () => confirmAction(`Release job ${id}?`, 'The job returns to the queue.', 'Release', 'POST', 'release'),
       requeue() {

@@ -17,6 +17,7 @@ const FORMATTERS = {
 /** `script` is the text of a batch script, or null until the user has requested it. */
 export function definition(data, script) {
   const { elements_have_ids: _, ...asked } = { ...data.asked, ...(data.full_command && { command: data.full_command }) };
+  if (asked.tasks === 1) delete asked.tasks; // It counts the tasks of one script, and would contradict an array's size.
   asked.constraints = data.own_constraints ?? asked.constraints;
   const fields = Object.entries(asked).filter(([, value]) => value && (typeof value !== 'object' || Object.keys(value).length));
   if (!fields.length) return null;

@@ -2,6 +2,7 @@
 
 import { param } from '../url.js';
 import { h } from '../dom.js';
+import { sentence } from '../format.js';
 import { expectedStart } from '../expected_start.js';
 import { isFinal } from '../components.js';
 import { taskLabel } from '../ranks.js';
@@ -19,7 +20,7 @@ export function explanationCard(job, why, forecast) {
     why.unschedulable && h('p', {}, h('b', { class: 'bad' }, `Unschedulable: ${why.unschedulable}.`)),
     placeText(why) && h('p', {}, h('b', {}, placeText(why))),
     why.pending_tasks > 0 && start && h('p', {}, h('b', {}, 'Expected start: '), `${start.text}${start.details && ` (${start.details})`}${start.note ? `, ${start.note}` : ''}.`),
-    h('p', {}, summary.replace(/^./, (first) => first.toUpperCase()) + (summary.endsWith('.') ? '' : '.')),
+    h('p', {}, sentence(summary.replace(/^./, (first) => first.toUpperCase()))),
     why.pending_tasks > 0 && why.reasons.length > 1 && h('ul', {}, why.reasons.map((reason) => h('li', {}, reason.text))),
     why.pending_tasks > 0 && !why.unschedulable && !why.reasons.some((reason) => reason.kind === 'hold')
       && h('p', {}, h('a', { href: '#/scheduler' }, 'Show the jobs that occupy the nodes')),

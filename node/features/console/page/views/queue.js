@@ -63,7 +63,7 @@ function waitingRow(job, forecast) {
 }
 
 function otherRow(job, tab) {
-  const nodes = job.used_nodes ?? [];
+  const nodes = (tab === 'running' ? job.nodes : job.used_nodes) ?? [];
   return { key: String(job.id), cells: [
     ...identity(job), [badge(job.state), job.unhealthy > 0 && badge('unhealthy'), job.rerun && [' rerun as ', toJob(job.rerun)]],
     oneLine(taskCounts(job.tasks)), oneLine(requested(job)),
@@ -75,7 +75,7 @@ function otherRow(job, tab) {
 function jobTable(tab, { jobs, total, leader }, forecast) {
   const order = { by: SORTS, sort: param('sort'), currentLink: (changes) => currentLink({ ...changes, first: '' }) };
   if (tab !== 'waiting') {
-    const columns = [...OTHER_COLUMNS, tab === 'running' ? 'started' : 'ended|finished'];
+    const columns = [...OTHER_COLUMNS, tab === 'running' ? 'started|first started' : 'ended|finished'];
     return table(plural(total.jobs, 'job'), columns, jobs.map((job) => otherRow(job, tab)), order);
   }
   let caption = `${plural(total.jobs, 'job')} waiting`;
@@ -91,7 +91,7 @@ function controls(tab, partitions, operator) {
     operator && textFilter('Owner', 'owner'),
     textFilter('Account', 'account'),
     partitionFilter(partitions),
-    (tab !== 'waiting' || param('node')) && textFilter('Node', 'node'),
+    (tab !== 'waiting' || param('node')) && textFilter('Runs or ran on', 'node'),
     param('workflow') && textFilter('Workflow', 'workflow'),
     tab === 'waiting' && menuFilter('Waiting for', 'why', Object.entries({ '': 'anything', ...WAIT_LABELS })),
     param('lacks') && textFilter('Nodes lack', 'lacks'),

@@ -2,6 +2,7 @@
 
 import { link } from '../url.js';
 import { h } from '../dom.js';
+import { withWarnings } from '../format.js';
 import { backToJobs } from '../filters.js';
 import { hasGpus } from '../gpus.js';
 
@@ -65,8 +66,8 @@ export function submit(context) {
         [sending, error] = [true, ''];
         context.redraw();
         try {
-          const { id, warnings = [] } = await context.api.send('POST', '/v1/jobs', jobBody(Object.fromEntries(new FormData(form))));
-          context.go(link(`jobs/${id}`), [`Submitted as job ${id}.`, ...warnings].join(' Warning: '));
+          const accepted = await context.api.send('POST', '/v1/jobs', jobBody(Object.fromEntries(new FormData(form))));
+          context.go(link(`jobs/${accepted.id}`), withWarnings(`Submitted as job ${accepted.id}`, accepted));
         } catch (problem) {
           [sending, error] = [false, problem.status ? problem.message : `${problem.message}. Check the job list before you submit again.`];
           context.redraw();
