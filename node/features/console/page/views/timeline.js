@@ -25,7 +25,8 @@ export function timeline(context) {
       data.total === 1 && node && h('p', { class: 'pager' }, h('span', {}, 'Node ', toNode(node)), h('a', { href: jobsOn(node) }, 'List its jobs'),
         param('node') && h('a', { href: currentLink({ node: '' }) }, 'Show all nodes')),
       node ? lanes(data, nodes) : h('p', { class: 'note' }, 'No matching nodes.'),
-      node && h('p', { class: 'legend' }, 'Only the jobs at the front of the queue are planned, as if each task ran until its time limit.', h('a', { href: link('queue/waiting', { partition: param('partition') }) }, 'List all waiting jobs')),
+      node && h('p', { class: 'legend' }, 'Only the jobs at the front of the queue are planned, as if each task ran until its time limit.',
+        h('a', { href: link('queue/waiting', { partition: param('partition') }) }, 'List all waiting jobs')),
       pager(data.total, PAGE),
     ];
   }
