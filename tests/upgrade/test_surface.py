@@ -98,6 +98,8 @@ def test_every_released_name_exists_and_accepts_same_input(before: Surface, now:
         name for name in before if name.endswith((".slurm_compatible", ".unused_shape")) or "UnusedShape" in name
     }
     removed |= {name for name in before if REMOVED_COMMANDS.match(name)}
+    # This option needed --file, which schedules do not have.
+    removed |= {name for name in before if re.fullmatch(r"fofoca (schedule|cronjob) \w+ --rerun", name)}
     assert sorted(before.keys() - now.keys() - removed) == []
     assert [
         f"{name}: {change}"
