@@ -83,7 +83,7 @@ def test_waiting_job_has_a_reason_and_an_expected_start(site, browser):
     browser.until("document.body.innerText.includes('Expected start: in about')", 3 * HANG_S)
     visit(browser, "queue/waiting?filter=runner-up")
     browser.until_text("(", "td[data-label='expected start']")
-    expected = r"in about \d.* \(\d.* (to \d.*|or later) by earlier run times.*\)"
+    expected = r"in about \d.* \(\d.* (to \d.*|or later) by estimated run times.*\)"
     assert re.fullmatch(expected, column(browser, "expected start")[0])
 
 

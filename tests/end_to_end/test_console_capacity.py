@@ -131,7 +131,7 @@ def test_forecast_agrees_with_the_command(
 
 def test_job_has_the_same_expected_start_on_all_pages(lab: CommandLine, browser: Browser) -> None:
     def minutes(selector: str) -> list[int]:
-        browser.until_text("by earlier run times", selector)
+        browser.until_text("by estimated run times", selector)
         found = re.search(r"in about (?:1h|(\d+)m).*; (?:1h|(\d+)m) by time limits", browser.text(selector))
         return [int(number or 60) for number in found.groups()]
 

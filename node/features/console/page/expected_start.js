@@ -14,7 +14,7 @@ export const loadForecast = (api, ids, signal) => api.get(`/v1/queue/starts?ids=
 /**
  * Return a job's `{ text, details }`, or null if nothing is known.
  *
- * `byLimitsS` is the start that follows from the time limits, as on the timeline. The forecast uses earlier run times.
+ * `byLimitsS` is the start that follows from the time limits, as on the timeline. The forecast estimates run times.
  */
 export function expectedStart(forecast, id, byLimitsS) {
   const start = forecast?.jobs.find(({ job }) => job === id);
@@ -24,7 +24,7 @@ export function expectedStart(forecast, id, byLimitsS) {
   }
   if (start.start_in_s === null) return { text: 'unknown', details: start.note };
   const range = `${rounded(start.earliest_in_s)} ${start.latest_in_s === null ? 'or later' : `to ${rounded(start.latest_in_s)}`}`;
-  const likely = [`${range} by earlier run times`, forecastAge(forecast.age_s)].filter(Boolean).join(', ');
+  const likely = [`${range} by estimated run times`, forecastAge(forecast.age_s)].filter(Boolean).join(', ');
   const details = typeof byLimitsS === 'number' ? `${likely}; ${rounded(byLimitsS)} by time limits` : likely;
   return { text: `in about ${rounded(start.start_in_s)}`, details, note: start.note };
 }
