@@ -11,7 +11,7 @@ from fofoca_cli.commands.nodes import describe_drain_deadline
 from fofoca_cli.support import connect
 from node.base.plain_text import printable
 from node.operations.service_status import described
-from scheduler.model.formatting import pluralize
+from scheduler.model.formatting import format_count
 
 id_argument = click.argument("id_", metavar="ID")
 print_operations = output.Table[OperationDocument](
@@ -60,7 +60,7 @@ def list_operations(owner: str | None, as_json: bool) -> None:
 
 
 def _drain_row(node: NodeDocument) -> list[str]:
-    left = node.get("trouble") or f"{node['containers']} {pluralize('task', node['containers'])} left"
+    left = node.get("trouble") or f"{format_count(node['containers'], 'task')} left"
     return [f"drain of {node['name']}", node["condition"], f"{left}, {describe_drain_deadline(node)}"]
 
 

@@ -28,6 +28,7 @@ POWER_KEY = "closed for power"
 """The `META` row that exists while the host is not awake. A restarted agent needs it until it has read the store."""
 HOMES_LISTED_MAX = 3
 REPORTED_UNIX_S_MAX = 1 << 40
+"""Keeps a deadline within the integers that a report can encode."""
 
 
 class DrainRecord(msgspec.Struct, frozen=True, array_like=True):

@@ -92,7 +92,7 @@ class JobIndex:
 
     def _new_entry(self, job: Job, inputs: object, reasons: ListedReasons) -> _Entry:
         presumed_running = self._parts.home.batch_grace.presumed_running(job) if job.resumed else ()
-        facets = job_facets(job, presumed_running, self._allocatable)
+        facets = job_facets(job, presumed_running, self._parts.view.allocatable)
         shape = reasons.shape_of(job) if facets.waits_for in ("resources", "priority") else None
         entry = _Entry(facets, inputs, shape)
         if job.id in self._parts.home.jobs:
@@ -114,10 +114,6 @@ class JobIndex:
         counts = replace(entry.facets.counts, unschedulable=int(bool(found.unschedulable)))
         kind = "reservation" if found.reservations else "resources"
         return replace(entry.facets, counts=counts, waits_for=kind, lacks=lacks)
-
-    def _allocatable(self, name: str) -> Resources:
-        node = self._parts.view.get(name)
-        return node.report.allocatable if node is not None and node.report is not None else NOTHING
 
 
 def _step_state(job: Job) -> str:

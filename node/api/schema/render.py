@@ -140,7 +140,7 @@ def request_summary(spec: JobSpec) -> AskedDocument:
 
 def _with_personal_fields(asked: AskedDocument, spec: JobSpec) -> AskedDocument:
     """Set the fields in which jobs of one `likeness` can differ."""
-    words = spec.argv or spec.arguments
+    words = spec.words
     script = spec.script or _NO_SCRIPT
     user = spec.user
     return replace(
