@@ -21,6 +21,9 @@ from fofoca_cli.support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 from node.base.errors import AgentUnreachable, ApiProblem
 
 CHUNK_BYTES = 1 << 20
+SHORT_BYTES = 64 << 10
+STDOUT_OFFSETS = 1 << 48
+"""The modulus that extracts the offset of stdout from that of both streams."""
 WRITE_BYTES = 4096
 """Small writes reveal the progress of a slow reader."""
 FOLLOW_WAIT_S = 10.0
@@ -62,6 +65,24 @@ def follow_with_retries(streams: Sequence[Stream]) -> None:
             for stream in streams:
                 if not stream.ended:
                     stream.give_up(error)
+
+
+def copy_if_short(stdout: Stream, stderr: Stream) -> bool:
+    """Print all of a task's output with one request. Return False if it needs more requests, or a notice."""
+    try:
+        response = stdout.agents.get_logs(stdout.job_id, task=stdout.task, limit=SHORT_BYTES, alone=1)
+    except AgentUnreachable, ApiProblem:
+        return False  # The request for a single stream retries, or reports the error.
+    headers, body = response.headers, response.body
+    is_whole = int(headers["x-size"]) == len(body) < SHORT_BYTES and "x-gaps" not in headers
+    if not is_whole or headers["x-attempt"] != headers["x-newest-attempt"]:
+        return False
+    boundary = int(headers["x-next-offset"]) % STDOUT_OFFSETS
+    for stream, data in ((stdout, body[:boundary]), (stderr, body[boundary:])):
+        stream.offset, stream.ended, stream.last_response_at = len(data), True, time.monotonic()
+        stream._print(data)
+        stream.finish()
+    return True
 
 
 def last_response_time(streams: Iterable[Stream]) -> float | None:

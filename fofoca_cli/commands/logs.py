@@ -6,7 +6,7 @@ from collections.abc import Container, Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
-from itertools import chain, islice
+from itertools import batched, chain, islice
 from typing import Any, NamedTuple
 
 import click
@@ -22,7 +22,7 @@ from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import INCOMPLETE, CommandError
 from fofoca_cli.support.task_pages import fetch_all_ranks, fetch_full_job, is_open_ended
 from fofoca_cli.support.waiting import FINAL_STATES, UNAVAILABLE, is_retryable
-from fofoca_cli.task_output import Stream, follow_with_retries
+from fofoca_cli.task_output import Stream, copy_if_short, follow_with_retries
 from fofoca_cli.timed_output import Printer, TimedStream, follow, print_existing
 from fofoca_cli.wholes import checked, this_run_option
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
@@ -34,6 +34,8 @@ from scheduler.model.ranges import index_ranges, size
 EXPLAINED_MAX = 3
 PREVIOUS = "previous"
 CRASH_LINES = 10
+MANY_TASKS = 10
+"""From this number of tasks on, their outputs are expected to be short."""
 ENDED_MAX = 10
 """The number of most recently finished instances to show for a service that has no current instances."""
 
@@ -150,6 +152,8 @@ def _print_tasks(
         for step, part in _parts(options, job, skipped=()) if job else ():
             readable = _readable_tasks(options, part)
             is_incomplete |= len(readable) < len(part["tasks"])
+            if not (options.follow or options.attempt):
+                readable = [task for task in readable if task.get("attempt") != 0]
             sources += _sources(step, part, readable, labelled=len(part["tasks"]) > 1)
         sources = [source for source in sources if source not in seen]
         seen.update(sources)
@@ -445,6 +449,10 @@ def _print_raw(options: LogOptions, sources: Sequence[Source]) -> bool:
         stream.others = streams
     if options.follow:
         follow_with_retries(streams)
+    elif len(sources) >= MANY_TASKS and len(options.outputs) == 2 and not selected_attempt:
+        for pair in batched(streams, 2, strict=True):
+            if not copy_if_short(*pair):
+                _copy_existing(pair, auto_selected=True)
     else:
         _copy_existing(streams, auto_selected=not selected_attempt)
     _exit_if_incomplete(streams)
@@ -456,7 +464,7 @@ def _exit_if_incomplete(streams: Iterable[Stream]) -> None:
         raise click.exceptions.Exit(INCOMPLETE)
 
 
-def _copy_existing(streams: list[Stream], *, auto_selected: bool) -> None:
+def _copy_existing(streams: Sequence[Stream], *, auto_selected: bool) -> None:
     """Print the existing output, using the same attempt for both streams of a task.
 
     If the attempt was selected automatically and is not the newest, print a notice.

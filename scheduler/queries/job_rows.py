@@ -239,7 +239,7 @@ class JobRows:
 
     def _parts_of(self, job: Job, summary: JobSummary, indices: list[int]) -> Iterator[JobSummary]:
         for first in range(0, len(indices), PART_TASKS):
-            view = job_view(job, summary.home, pending_reason="", chosen=indices, first=first, count=PART_TASKS)
+            view = job_view(job, summary.home, explain=str, chosen=indices, first=first, count=PART_TASKS)
             view = with_running(view, self._parts.home.batch_grace.presumed_running(job))
             yield replace(summary, tasks=view.tasks)
 

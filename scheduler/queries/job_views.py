@@ -1,7 +1,7 @@
 """Build the views of a job and its tasks, which `views.py` declares, from the home node's state."""
 
 from collections import Counter
-from collections.abc import Collection, Iterable
+from collections.abc import Callable, Collection, Iterable
 from itertools import chain, islice
 
 import msgspec
@@ -60,7 +60,7 @@ def job_summary(job: Job, home: str, tasks: ShownTasks = ShownTasks.NONE) -> Job
     free, held = job.unattempted_ranges
     ended_unix_s = job.ended_unix_s if job.finished else 0.0
     listed = islice(listed_indices(job, tasks), TASKS_LISTED_MAX)
-    task_views = tuple(_task_view(job, index, job.task(index), pending_reason="") for index in listed)
+    task_views = tuple(_task_view(job, index, job.task(index), explain=str) for index in listed)
     if job.gangs is not None and job.spec.array is not None:
         task_views = tuple(_with_usage_of_all_ranks(job, task) for task in task_views)
     schedule, _ = parse_run_key(record.key)
@@ -289,9 +289,12 @@ def _own_state(job: Job, index: int, record: TaskRecord) -> State:
 
 
 def job_view(
-    job: Job, home: str, pending_reason: str, chosen: Iterable[int] | None, first: int, count: int | None
+    job: Job, home: str, explain: Callable[[], str], chosen: Iterable[int] | None, first: int, count: int | None
 ) -> JobView:
-    """Return a job with `count` of its tasks (None for all), starting at offset `first` among the `chosen` tasks."""
+    """Return a job with `count` of its tasks (None for all), starting at offset `first` among the `chosen` tasks.
+
+    `explain` returns the reason of waiting tasks. It is called only for those, because it is slow.
+    """
     end = None if count is None else first + count
     indices = islice(chosen, first, end) if chosen is not None else job.shown_indices[first:end]
     record = job.record
@@ -299,7 +302,7 @@ def job_view(
     return JobView(
         *_facts(job, home),
         spec=record.spec,
-        tasks=tuple(_task_view(job, index, job.task(index), pending_reason) for index in indices),
+        tasks=tuple(_task_view(job, index, job.task(index), explain) for index in indices),
         last_failure=last_failure(job),
         schedule=schedule,
     )
@@ -319,7 +322,7 @@ def _attempts_with_lost_member(job: Job, index: int, record: TaskRecord) -> tupl
     return tuple(attempts)
 
 
-def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) -> TaskView:
+def _task_view(job: Job, index: int, record: TaskRecord, explain: Callable[[], str]) -> TaskView:
     state = _own_state(job, index, record)
     reason = record.reason
     if phase_of(record) is Phase.WAITING:
@@ -329,7 +332,7 @@ def _task_view(job: Job, index: int, record: TaskRecord, pending_reason: str) ->
         elif job.record.holds and job.is_among(index, job.record.holds):
             reason = "held"
         else:
-            reason = f"{reason}; {pending_reason}" if reason else pending_reason
+            reason = f"{reason}; {explain()}" if reason else explain()
     condition = job.conditions.get(index, NO_CONDITION)
     if record.result is not None:
         reason = "; ".join(filter(None, (reason, describe_freezes(record.result.stood))))

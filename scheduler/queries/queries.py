@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Collection, Iterable
-from functools import partial
+from functools import cache, partial
 from math import inf
 from typing import Any
 
@@ -173,8 +173,8 @@ class Queries(LedgerQueries, WorkloadQueries):
 
     def view(self, job: Job, indices: Iterable[int] | None, first: int = 0, count: int | None = None) -> JobView:
         """Return a job of the ledger or the archive with a page of these tasks. None stands for all tasks."""
-        reason = "" if job.finished or count == 0 or indices == () else self.explain(job.id).summary
-        view = job_view(job, self._parts.node, reason, indices, first, count)
+        explain = str if job.finished or count == 0 else cache(lambda: self.explain(job.id).summary)
+        view = job_view(job, self._parts.node, explain, indices, first, count)
         return with_running(view, self._parts.home.batch_grace.presumed_running(job))
 
     def has_task(self, job_id: int, index: int) -> bool:

@@ -11,6 +11,7 @@ import pytest
 
 from fofoca.transport.agents import ApiResponse
 from fofoca_cli import task_output, timed_output
+from node.api.tasks.log_transfer import join_offsets
 from node.base.errors import AgentUnreachable, ApiProblem
 
 
@@ -41,6 +42,33 @@ def test_lines_of_several_tasks_are_prefixed(fofoca: Callable[..., Any], agent: 
     responses = [piece(b"one\ntw", 6, False), piece(b"o", 7, True), piece(b"", 0, True), piece(b"x\n", 2, True)]
     agent.prepare("GET", "/v1/jobs/1/logs", *responses, piece(b"", 0, True))
     assert fofoca("logs", "1").out == "[3] one\n[3] two\n[4] x\n"
+
+
+def both_streams(stdout: bytes, stderr: bytes, other_headers: dict[str, str]) -> ApiResponse:
+    offset = join_offsets({"stdout": len(stdout), "stderr": len(stderr)})
+    headers = {"x-next-offset": offset, "x-size": str(len(stdout + stderr)), "x-attempt": "1", "x-newest-attempt": "1"}
+    return ApiResponse(200, headers | other_headers, stdout + stderr)
+
+
+@pytest.mark.parametrize(
+    "insufficient",
+    [
+        both_streams(b"a", b"", {"x-size": "2"}),
+        both_streams(b"a" * task_output.SHORT_BYTES, b"", {}),  # The size then excludes stderr.
+        both_streams(b"a", b"", {"x-gaps": "[{}]"}),
+        both_streams(b"a", b"", {"x-newest-attempt": "2"}),
+        ApiProblem(503, {"title": "unreachable"}),
+    ],
+    ids=["long", "at the limit", "gap", "earlier attempt", "error"],
+)
+def test_many_tasks_take_one_request_each_if_that_is_sufficient(
+    fofoca: Callable[..., Any], agent: Any, insufficient: ApiResponse | ApiProblem
+) -> None:
+    agent.prepare("GET", "/v1/jobs/1", {"id": 1, "runs": [], "tasks": [{"index": index} for index in range(10)]})
+    separate = piece(b"out\n", 4, True), piece(b"err\n", 4, True)
+    agent.prepare("GET", "/v1/jobs/1/logs", insufficient, *separate, both_streams(b"out", b"err", {}))
+    assert fofoca("logs", "1").out == "".join(f"[{index}] out\n[{index}] err\n" for index in range(10))
+    assert sum(path.endswith("logs") for _, path, _ in agent.requests) == 3 + 9
 
 
 def test_follow_stops_when_task_finishes(fofoca: Callable[..., Any], one_task: Any) -> None:

@@ -83,9 +83,9 @@ async def show(context: RequestContext) -> Response:
     else:
         attempt = whole_number("attempt", attempt_text, 0, TASK_INDEX_MAX)
     single_attempt = context.flag("alone") or attempt_text == PREVIOUS
-    spec = context.services.jobs.machine.job(context.job.id, count=0).spec
     lines = context.integer("tail") if "tail" in context.request.query_params else None
-    is_continued = bool(spec.life.retry_exit_code) and attempt_text == "0" and (single_attempt or lines is None)
+    is_continued = bool(context.job.spec.life.retry_exit_code) and attempt_text == "0"
+    is_continued &= single_attempt or lines is None
     if is_continued:  # Each attempt continues the work of the one before it.
         attempt, single_attempt, lines = 1, False, None
     log_request = ReadLog(
@@ -196,8 +196,9 @@ class _TaskLog:
         deadline = trio.current_time() + self._request.wait_s
         while True:
             attempt = await self._next_attempt()
-            piece = LogPiece(b"", self._offset, self.task.state.final)
-            if attempt is not None:
+            if attempt is None:
+                piece = LogPiece(b"", self._offset, self.task.state.final)
+            else:
                 piece = await self._read_attempt(attempt, max(0.0, deadline - trio.current_time()))
                 self._offset = piece.next_offset
                 if piece.ended and not piece.data and not self._single_attempt and self._advance_attempt() is not None:

@@ -148,5 +148,5 @@ def test_element_has_the_state_and_exit_code_of_its_failed_member() -> None:
     job.put(second, TaskRecord(State.RUNNING, 1, "n2"))
     assert not progress_of_task(job, 5, now=0.0).ended
     job.put(second, TaskRecord(State.FAILED, 1, "n2", result=Result(exit_code=3)))
-    (element,) = job_view(job, "n1", pending_reason="", chosen=None, first=0, count=None).tasks
+    (element,) = job_view(job, "n1", explain=str, chosen=None, first=0, count=None).tasks
     assert (job.state, element.state, element.exit_code) == (State.FAILED, State.FAILED, 3)
