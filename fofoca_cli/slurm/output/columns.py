@@ -19,7 +19,7 @@ NAMED_WIDTH = 20
 """The default width of a squeue or sinfo column that is selected by name."""
 WIDTH_MAX = 10_000
 CHUNK_ROWS = 250
-"""The number of rows that are formatted together, column by column. Most columns have few different values."""
+"""The number of rows that are formatted together, column by column."""
 
 
 class Column[Item](NamedTuple):
@@ -53,18 +53,14 @@ class Field[Item](NamedTuple):
     prefix: str = ""
     suffix: str = ""
 
-    def text(self, value: str) -> str:
-        """Pad or truncate a value to the field's width."""
-        if self.width:
-            if not self.column.is_whole or value == self.column.header:
-                value = value[: self.width]
-            value = value.rjust(self.width) if self.right else value.ljust(self.width)
-        return f"{self.prefix}{value}{self.suffix}"
+    def layout(self, *, is_header: bool = False) -> str:
+        """Return the printf format that pads or truncates a value to the field's width."""
+        precision = f".{self.width}" if self.width and (is_header or not self.column.is_whole) else ""
+        conversion = f"%{'' if self.right else '-'}{self.width or ''}{precision}s"
+        return conversion.join(text.replace("%", "%%") for text in (self.prefix, self.suffix))
 
-    def texts(self, values: list[str], *, marks_truncation: bool = False) -> list[str]:
-        """Return the `text` of each value."""
-        by_value = {value: _truncate(self, value) if marks_truncation else self.text(value) for value in set(values)}
-        return [by_value[value] for value in values]
+    def text(self, value: str) -> str:
+        return self.layout(is_header=value == self.column.header) % value
 
 
 ALL = "%all"
@@ -134,8 +130,9 @@ def normalize_name(name: str) -> str:
 def table[Item](fields: Sequence[Field[Item]], items: Iterable[Item], *, header: bool) -> Iterable[str]:
     if header:
         yield "".join(field.text(field.column.header) for field in fields)
+    layout = "".join(field.layout() for field in fields)
     for chunk in _chunks(items):
-        yield from _join_columns([field.texts(field.column.of_all(chunk)) for field in fields], delimiter="", end="")
+        yield from _format_rows(layout, [field.column.of_all(chunk) for field in fields])
 
 
 def print_lines(lines: Iterable[str]) -> None:
@@ -150,8 +147,8 @@ def _chunks[Item](items: Iterable[Item]) -> Iterator[list[Item]]:
         yield chunk
 
 
-def _join_columns(columns: Sequence[list[str]], delimiter: str, end: str) -> list[str]:
-    return [delimiter.join(cells) + end for cells in zip(*columns, strict=True)]
+def _format_rows(layout: str, columns: Sequence[list[str]]) -> list[str]:
+    return [layout % cells for cells in zip(*columns, strict=True)]
 
 
 def sort_items[Item](
@@ -217,16 +214,17 @@ def record_table[Item](fields: Sequence[Field[Item]], items: Iterable[Item], par
         if header:
             yield delimiter.join(field.column.header for field in fields) + end
         for chunk in _chunks(items):
-            yield from _join_columns([field.column.of_all(chunk) for field in fields], delimiter, end)
+            columns = [field.column.of_all(chunk) for field in fields]
+            yield from [delimiter.join(cells) + end for cells in zip(*columns, strict=True)]
         return
     if header:
         yield "".join(f"{field.text(field.column.header)} " for field in fields)
         yield "".join("-" * field.width + " " for field in fields)
+    layout = "".join(f"{field.layout()} " for field in fields)
     for chunk in _chunks(items):
-        columns = [field.texts(field.column.of_all(chunk), marks_truncation=True) for field in fields]
-        yield from _join_columns(columns, delimiter=" ", end=" ")
+        yield from _format_rows(layout, [_truncated(field.column.of_all(chunk), field.width) for field in fields])
 
 
-def _truncate[Item](field: Field[Item], value: str) -> str:
-    """Truncate a value that does not fit, and mark it with a trailing + as Slurm does."""
-    return field.text(f"{value[: field.width - 1]}+" if len(value) > field.width > 1 else value)
+def _truncated(values: list[str], width: int) -> list[str]:
+    """Truncate the values that do not fit, and mark them with a trailing + as Slurm does."""
+    return [f"{value[: width - 1]}+" if len(value) > width > 1 else value for value in values]

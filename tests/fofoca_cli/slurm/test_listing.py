@@ -19,7 +19,7 @@ from fofoca_cli.slurm.options.job_selection import ResolvedIds
 from fofoca_cli.slurm.options.option_parser import OptionError
 from fofoca_cli.slurm.output import show
 from fofoca_cli.slurm.output.accounting import COLUMNS, AccountingRecord, fields, in_unit, records
-from fofoca_cli.slurm.output.columns import by_letters, by_names, sort_items, table
+from fofoca_cli.slurm.output.columns import Field, by_letters, by_names, sort_items, table
 from fofoca_cli.slurm.output.documents import jobs_document
 from fofoca_cli.slurm.output.job_columns import BY_LETTER, BY_NAME, SORT_KEYS, format_timestamp
 from fofoca_cli.slurm.output.nodes import features, partitions
@@ -132,6 +132,15 @@ def test_widths_truncate_and_pad_and_double_percent_is_dropped() -> None:
     for invalid in ("nothing", "%1"):
         with pytest.raises(OptionError):
             by_letters(invalid, BY_LETTER)
+
+
+def test_format_is_interpreted_once_for_all_rows(monkeypatch: pytest.MonkeyPatch) -> None:
+    used = []
+    layout = Field.layout
+    monkeypatch.setattr(Field, "layout", lambda field, **options: used.append(field) or layout(field, **options))
+    jobs = [job(id=number, name="%s%d") for number in range(1000)]
+    assert texts("%.4i %j 100%", *jobs) == [f"{number:4} %s%d 100%" for number in range(1000)]
+    assert len(used) == 2
 
 
 def test_unknown_column_is_reported_and_omitted(capsys: pytest.CaptureFixture[str]) -> None:
