@@ -4,6 +4,7 @@ import time
 from functools import partial
 
 import msgspec
+from msgspec.structs import replace
 
 from cluster.operations import When
 from fofoca.documents import TransferBody, VolumeDocument
@@ -16,6 +17,7 @@ from node.operations.program import (
     Program,
     Step,
     call,
+    is_temporary,
     patiently,
     problem,
     result,
@@ -26,9 +28,12 @@ from node.operations.services import AwaitServices, Scale
 from node.operations.volumes import await_release, is_unavailable, require_node, run_transfer, volumes_of
 from scheduler.model.formatting import abbreviate_list, format_duration
 from scheduler.model.job_warning import as_advice, as_delay
+from scheduler.model.spec.files import BUILD_CACHE_VOLUME
 from scheduler.model.system_container import describe_volume
 
 VOLUMES_MAX = 200
+UNRESTORED = "unrestored "
+"""The prefix of the memo's entry for a volume whose restore has failed."""
 
 
 class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -53,7 +58,10 @@ class RestoreBody(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class RestoreVolume(Step, frozen=True):
-    """Replace a volume with a backup. The earlier files become a separate volume. `to` creates a volume instead."""
+    """Replace a volume with a backup. The earlier files become a separate volume. `to` creates a volume instead.
+
+    `defers_error` leaves a failure to `RequireRestored`, so that the other volumes are still restored.
+    """
 
     name: str
     backup: str
@@ -62,6 +70,7 @@ class RestoreVolume(Step, frozen=True):
     if_unavailable: bool = False
     to: str = ""
     partial: bool = False
+    defers_error: bool = False
     is_exclusive = True
 
     @property
@@ -78,11 +87,44 @@ class RestoreVolume(Step, frozen=True):
             body["to"] = self.to
         if self.partial:
             body["partial"] = True
-        status = yield from run_transfer(self.name, self.owner, body, memo)
+        try:
+            status = yield from run_transfer(self.name, self.owner, body, memo)
+        except ApiProblem as error:
+            if is_temporary(error) or not self.defers_error:
+                raise
+            memo[f"{UNRESTORED}{self.owner}/{self.name}"] = 1
+            yield warning(as_advice(f"{self.owner}'s {describe_volume(self.name)} is not restored. {error}"))
+            return
         backup_time = time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(self.unix_s))
         age = format_duration(max(0, round(time.time() - self.unix_s)))
         restored = describe_volume(self.to or self.name)
         yield result(f"{restored}: restored on {status['node']}. The data is {age} old ({backup_time}).")
+
+
+class RequireRestored(Step, frozen=True):
+    """Fail if a volume of a lost host is not restored. `omitted` has those without a usable backup.
+
+    With `only_after_error`, the step fails only if a restore has failed, whose service would be awaited in vain.
+    """
+
+    host: str
+    omitted: tuple[str, ...]
+    only_after_error: bool = False
+
+    @property
+    def title(self) -> str:
+        return f"restore all volumes of {self.host}"
+
+    def perform(self, memo: Memo) -> Program[None]:
+        failed = [key.removeprefix(UNRESTORED) for key in memo if key.startswith(UNRESTORED)]
+        if failed or (self.omitted and not self.only_after_error):
+            raise problem(
+                f"These volumes of {self.host} are not restored: {abbreviate_list([*failed, *self.omitted], 50)}. "
+                "Correct the causes in the warnings and repeat the command, or give a volume up with "
+                "`fofoca volume rm --lost --owner USER NAME`.",
+                FAILED,
+            )
+        yield from ()
 
 
 class BackUpVolume(Step, frozen=True):
@@ -102,8 +144,11 @@ class BackUpVolume(Step, frozen=True):
             yield warning(as_delay(f"{error} Its latest backup still has the data from before the restore. {advice}"))
 
 
-def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
-    """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users."""
+def plan_restore(body: RestoreBody, owner: str | None, *, can_defer: bool) -> Program[Plan]:
+    """Plan a restore. For a lost host without `owner`, an operator restores the volumes of all users.
+
+    `can_defer` means that all nodes know the step `RequireRestored`.
+    """
     if body.node:
         yield from require_node(body.node)
     if body.to:
@@ -115,8 +160,14 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
                 advice = "Omit --node, or move the volume first."
                 raise problem(f"Cannot restore {name} on {body.node}: it is on {volume['node']}. {advice}")
     steps: list[RestoreVolume] = []
+    early_check: list[Step] = []
+    last_check: list[Step] = []
     if body.lost_host:
-        steps = yield from _steps_for_host(body, owner)
+        steps, omitted = yield from _steps_for_host(body, owner)
+        if can_defer:
+            steps = [replace(step, defers_error=True) for step in steps]
+            early_check = [RequireRestored(body.lost_host, omitted, only_after_error=True)]
+            last_check = [RequireRestored(body.lost_host, omitted)]
     for name in dict.fromkeys(body.volumes):
         user = yield from user_name(owner)
         listed = (yield from volumes_of(user)).get(name)
@@ -156,7 +207,8 @@ def plan_restore(body: RestoreBody, owner: str | None) -> Program[Plan]:
     waits = [AwaitServices(tuple(keys), owner=user) for user, keys in awaited.items()]
     is_rollback = bool(body.at_unix_s or body.backup)
     backups = [BackUpVolume(step.name, owner=step.owner, when=When.ALWAYS) for step in steps if is_rollback]
-    return Plan([*stop, *steps, *start, *waits, *backups], [service["name"] for service in services])
+    planned = [*stop, *steps, *start, *early_check, *waits, *backups, *last_check]
+    return Plan(planned, [service["name"] for service in services])
 
 
 def _plan_new_volume(body: RestoreBody, owner: str) -> Program[Plan]:
@@ -167,7 +219,8 @@ def _plan_new_volume(body: RestoreBody, owner: str) -> Program[Plan]:
     return Plan([(yield from _step(name, owner, body, volumes.get(name)))])
 
 
-def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[RestoreVolume]]:
+def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[tuple[list[RestoreVolume], tuple[str, ...]]]:
+    """Return the steps, and the volumes that have none. A build cache needs no restore, so it is not among them."""
     host = body.lost_host
     steps = []
     warnings = []
@@ -197,7 +250,9 @@ def _steps_for_host(body: RestoreBody, owner: str | None) -> Program[list[Restor
         raise problem(f"No volume of {host} has a reachable backup. {' '.join(warnings[:3])}", FAILED)
     for text in warnings:
         yield warning(text)
-    return steps
+    planned = {(step.owner, step.name) for step in steps}
+    omitted = [volume for volume in lost if (volume["owner"], volume["name"]) not in planned]
+    return steps, tuple(f"{each['owner']}/{each['name']}" for each in omitted if each["name"] != BUILD_CACHE_VOLUME)
 
 
 def _is_lost_successor(volume: VolumeDocument | None) -> Program[bool]:

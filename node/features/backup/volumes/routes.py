@@ -236,7 +236,8 @@ async def restore(context: RequestContext, body: RestoreBody) -> OperationDocume
         subject = abbreviate_list(body.volumes, 5)
     else:
         subject = f"the volumes of {body.lost_host[:100]}"
-    return await start(context, "restore", subject, plan_restore(body, owner))
+    can_defer = context.services.jobs.machine.version.allows(11)
+    return await start(context, "restore", subject, plan_restore(body, owner, can_defer=can_defer))
 
 
 @collector
