@@ -5,8 +5,8 @@
 Plain restic runs with its defaults and a local repository. Fofoca stores the repository on another node of a lab, and
 with three nodes it also makes a second copy. A service mounts the volume. During a second backup, the service
 rewrites some files every second. That backup's pause is compared with the time that `find` needs to stat the tree.
-Each step runs once. CPU times include the agents and their children. Files are deleted only at the end, because a
-deletion slows the next step on some file systems.
+No backup expires, so it includes no prune. Each step runs once. CPU times include the agents and their children. Files
+are deleted only at the end, because a deletion slows the next step on some file systems.
 
 Requires root, LXC, busybox, restic, and free space of five times the volume's size.
 """

@@ -5,9 +5,10 @@ import shutil
 import pytest
 import trio
 
-from node.features.backup.volumes import copies
+from node.features.backup.volumes import copies, maintenance
 from node.features.backup.volumes.capture import Capture
 from node.features.backup.volumes.catalogue import BackupCatalogue
+from node.features.backup.volumes.restic import Restic
 from tests.simulation.cluster import simulated
 from tests.simulation.support.backups import Volume, repositories_of
 
@@ -48,6 +49,67 @@ async def test_older_backup_that_the_first_copy_has_lost_returns_from_the_second
     oldest.unlink()
     assert (await volume.back_up("three"))["note"] == f"damage on {first} was repaired"
     assert await volume.history() == ["one", "two", "three"]
+
+
+@pytest.fixture
+def prunes(monkeypatch):
+    """The snapshots that each prune has deleted."""
+    calls = []
+    prune = Restic.prune
+
+    async def record(restic, snapshots):
+        calls.append(snapshots)
+        await prune(restic, snapshots)
+
+    monkeypatch.setattr(Restic, "prune", record)
+    return calls
+
+
+@simulated
+async def test_prune_waits_for_an_expired_backup_or_many_leftovers(cluster, prunes, monkeypatch):
+    volume = await Volume.create(cluster, 2)
+    await volume.back_up("one")
+    await volume.back_up("two")
+    assert prunes == [[]]
+    cluster.jump_wall_clock(400 * 86_400)
+    await volume.back_up("three")
+    assert len(prunes) == 2
+    assert "one" not in await volume.history()
+    monkeypatch.setattr(maintenance, "LEFTOVERS_MAX", -1)
+    await volume.back_up("four")
+    assert len(prunes) == 3
+
+
+@simulated
+async def test_backup_after_an_interrupted_one_prunes(cluster, prunes):
+    volume = await Volume.create(cluster, 2)
+    await volume.back_up("one")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(Restic, "complete", lambda *_: trio.sleep_forever())
+        status = await volume.request("POST", "/v1/volumes/data/transfers", {"kind": "backup"})
+        await trio.sleep(10)
+        await cluster.request(volume.node, "DELETE", f"/v1/nodes/{volume.node}/transfers/{status['id']}", user="ana")
+    await trio.sleep(5)
+    await volume.back_up("two")
+    assert [len(snapshots) for snapshots in prunes] == [0, 1]
+
+
+@simulated
+async def test_copy_that_has_missed_a_prune_loses_the_expired_backup_later(cluster):
+    volume = await Volume.create(cluster, 3)
+    _, second = (await volume.back_up("one"))["nodes"]
+    await volume.back_up("two")
+    cluster.hosts[second].power_cut()
+    await trio.sleep(30)
+    cluster.jump_wall_clock(400 * 86_400)
+    await volume.back_up("three")
+    cluster.heal()
+    await trio.sleep(45)
+    stored = [
+        sorted(path.name for path in cluster.hosts[node].data_dir.glob("backups/*/snapshots/*"))
+        for node in (await volume.back_up("four"))["nodes"]
+    ]
+    assert stored[0] == stored[1]
 
 
 @simulated

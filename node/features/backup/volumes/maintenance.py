@@ -22,6 +22,8 @@ from node.features.backup.volumes.repositories import RemoteRepository
 from node.features.backup.volumes.restic import Listing, RepositoryDamaged, Restic
 
 NO_HOST = "no other host that stores volumes is reachable. Add a host, or use `fofoca volume backup storage`"
+LEFTOVERS_MAX = 8
+"""The number of intermediate snapshots that can wait for a prune. A backup leaves up to two."""
 
 log = logs.get("backups")
 
@@ -172,15 +174,24 @@ class Maintenance:
 
     # --- Retention
 
-    async def prune(self, restic: Restic, listing: Listing) -> None:
-        """Delete the expired backups, and everything that failed attempts have left."""
+    async def prune(self, restic: Restic, listing: Listing, *, can_wait: bool = False) -> bool:
+        """Delete the expired backups, and everything that failed attempts have left. Return whether restic pruned.
+
+        restic reads the directories of all backups for that. With `can_wait`, it does not run for a few leftovers.
+        """
         if self._policy.is_automatic:
-            await self._retain(restic, listing, automatic.retained_ids(listing.backups))
+            retained_ids = automatic.retained_ids(listing.backups)
         else:
-            await self._retain(restic, listing, rules.retained(listing.backups, self._policy.keep))
+            retained_ids = rules.retained(listing.backups, self._policy.keep)
+        prunes = not can_wait or len(retained_ids) < len(listing.backups) or len(listing.incomplete) > LEFTOVERS_MAX
+        if prunes:
+            await self._retain(restic, listing, retained_ids)
+        else:
+            self._catalogue.record(self._key, backup_count=len(listing.backups))
         for repository in self._layout.retired:
             if listing.backups and rules.has_expired(repository, self._policy.keep, listing.backups[-1]):
                 await self._delete_retired(repository)
+        return prunes
 
     async def _retain(self, restic: Restic, listing: Listing, retained_ids: set[str]) -> None:
         await self._sweep(restic.location)

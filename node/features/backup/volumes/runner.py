@@ -15,6 +15,7 @@ from cluster.volume_backups import (
     VERIFY_S,
     BackupPolicy,
     BackupState,
+    Repository,
     is_due,
     is_verification_due,
 )
@@ -91,6 +92,8 @@ class VolumeBackups(Backups):
         self._distribute_after_s: dict[str, float] = {}
         self._synchronized: set[str] = set()
         """The volumes whose copies this agent has compared. An earlier agent may have crashed before it copied."""
+        self._tidy: dict[str, Repository] = {}
+        """The copies of each volume's repository after its last backup, unless that was interrupted or has failed."""
         self._claimed: dict[str, int] = {}
         """The version of each volume that its repository in S3 is known to record."""
         self._claim_after_s: dict[str, float] = {}
@@ -425,6 +428,9 @@ class VolumeBackups(Backups):
             return
         if not self._volumes.registry.store.has_quorum_writes:
             restic.slow_fence = partial(self._watch_claims, key, restic)
+        # A copy that has returned can have pruned files. In S3, only a prune notices a missing file this early.
+        is_tidy = self._tidy.pop(key, None) == self.catalogue.layout(key).current and not self._needs_copying(key)
+        can_wait = is_tidy and isinstance(restic.location, RemoteRepository)
         async with restic.cached():
             earlier = await self._list_as_writer(key, restic)
             if self._needs_claim(key):
@@ -440,12 +446,13 @@ class VolumeBackups(Backups):
             listing = await self._list_as_writer(key, restic)
             self.catalogue.record(key, latest=listing.backups[-1], listing_digest=digest)
             try:
-                await maintenance.prune(restic, listing)
+                is_pruned = await maintenance.prune(restic, listing, can_wait=can_wait)
             except Conflict:
                 await maintenance.distribute()
                 raise
-        await maintenance.distribute(is_pruned=True)
+        await maintenance.distribute(is_pruned=is_pruned)
         self._synchronized.add(key)
+        self._tidy[key] = self.catalogue.layout(key).current
 
     async def _add_backup(self, key: str, restic: Restic, parent: str) -> None:
         entry = self._require_local(key)
