@@ -155,10 +155,7 @@ def plan_restore(body: RestoreBody, owner: str | None, *, can_defer: bool) -> Pr
         user = yield from user_name(owner)
         return (yield from _plan_new_volume(body, user))
     if body.node:
-        for name, volume in (yield from volumes_of(owner)).items():
-            if name in body.volumes and volume["node"] != body.node and not volume.get("unreachable"):
-                advice = "Omit --node, or move the volume first."
-                raise problem(f"Cannot restore {name} on {body.node}: it is on {volume['node']}. {advice}")
+        yield from _require_no_move(body, owner)
     steps: list[RestoreVolume] = []
     early_check: list[Step] = []
     last_check: list[Step] = []
@@ -209,6 +206,13 @@ def plan_restore(body: RestoreBody, owner: str | None, *, can_defer: bool) -> Pr
     backups = [BackUpVolume(step.name, owner=step.owner, when=When.ALWAYS) for step in steps if is_rollback]
     planned = [*stop, *steps, *start, *early_check, *waits, *backups, *last_check]
     return Plan(planned, [service["name"] for service in services])
+
+
+def _require_no_move(body: RestoreBody, owner: str | None) -> Program[None]:
+    for name, volume in (yield from volumes_of(owner)).items():
+        if name in body.volumes and volume["node"] != body.node and not volume.get("unreachable"):
+            advice = "Omit --node, or move the volume first."
+            raise problem(f"Cannot restore {name} on {body.node}: it is on {volume['node']}. {advice}")
 
 
 def _plan_new_volume(body: RestoreBody, owner: str) -> Program[Plan]:
