@@ -6,12 +6,11 @@ from typing import Any
 import msgspec
 import trio
 
-from node.api.framework.forward import issuing_home
 from node.api.framework.parameters import YES, Parameter
 from node.api.framework.request import RequestContext
 from node.api.framework.routes import LocalHandler, route
-from node.api.jobs.wholes import at_whole, has_all_runs, load_selection
-from node.base.errors import HomeUnreachable, NotFound
+from node.api.jobs.wholes import at_whole, load_selection, require_all_runs
+from node.base.errors import NotFound
 from scheduler.home.runs import current_runs
 from scheduler.queries.result_rows import ResultRow, has_expired_runs, result_row, without_other_ranks
 
@@ -48,15 +47,13 @@ async def list_results(context: RequestContext) -> ResultsDocument:
     job = selection.job
     if context.flag("this_run") and not selection.workflow:
         steps = {job.name: dict.fromkeys(job.indices, job)}
-    elif not has_all_runs(context):
-        reason = "it is not responding, so the table could lack a rerun"
-        raise HomeUnreachable(issuing_home(context.services, job.id), job.id, reason)
-    elif has_expired_runs(selection.jobs, selection.steps.values()):
-        raise NotFound(
-            f"The results of job {context.path('id')} are incomplete, because an earlier run has expired from the job "
-            "history. Select a remaining run with --this-run."
-        )
     else:
+        require_all_runs(context)
+        if has_expired_runs(selection.jobs, selection.steps.values()):
+            raise NotFound(
+                f"The results of job {context.path('id')} are incomplete, because an earlier run has expired from the "
+                "job history. Select a remaining run with --this-run."
+            )
         steps = {name: current_runs(selection.jobs, step) for name, step in selection.steps.items()}
     steps = {name: without_other_ranks(runs) for name, runs in steps.items()}
     tasks = chain.from_iterable(((name, task) for task in runs.items()) for name, runs in steps.items())

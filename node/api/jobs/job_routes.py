@@ -26,7 +26,7 @@ from node.api.jobs.job_list import read_states
 from node.api.jobs.places import with_place
 from node.api.jobs.submission_home import HOME, KEY, at_requested_home
 from node.api.jobs.whole_documents import whole_document
-from node.api.jobs.wholes import RERUNS, at_home_or_whole, selected_workflow, wants_whole
+from node.api.jobs.wholes import RERUNS, at_home_or_whole, require_all_runs, selected_workflow, wants_whole
 from node.api.schema import render
 from node.api.schema.documents import (
     ExplanationDocument,
@@ -135,6 +135,8 @@ async def show(context: RequestContext) -> JobDocument:
     ranks = context.flag("ranks")
     if wants_whole(context):
         return redact_for_caller(context, await whole_document(context, first, count, states, ranks=ranks))
+    if context.flag("reruns") and context.seconds("wait_s") is not None:  # Such a caller acts on the result.
+        require_all_runs(context)
     if wait_s:
         with context.services.long_polls.by(context.principal.name):
             await jobs.wait(job_id, wait_s)

@@ -95,6 +95,13 @@ def has_all_runs(context: RequestContext) -> bool:
     return context.request.method == "GET" and (not home or home in services.hosts.records.removed())
 
 
+def require_all_runs(context: RequestContext) -> None:
+    """Raise HomeUnreachable unless this node can read all runs."""
+    if not has_all_runs(context):
+        reason = "it is not responding, so the result could lack a rerun. To select one run, add --this-run"
+        raise HomeUnreachable(issuing_home(context.services, context.job.id), context.job.id, reason)
+
+
 async def find_workflow(home: HomeService, caller: Principal, id_: int) -> Job | None:
     """Return the first job of the workflow with this ID, or None if the caller may see no such workflow."""
     job = await find_job(home, first_job_id(id_))

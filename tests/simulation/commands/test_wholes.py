@@ -82,7 +82,19 @@ def test_sweep_has_the_newest_result_of_each_task_before_and_after_archiving(she
     assert shell.cluster.hosts["n1"].data_dir.joinpath("history").is_dir()
     shell.cluster.hosts["n1"].power_cut()
     shell.advance(60)
-    assert f"reruns of job {third} are not included" in other.ok("job", "wait", third).err
+    assert f"reruns of job {third} are not included" in other.ok("job", "show", third).err
+    waited, downloaded = other("job", "wait", third, "--timeout", "3s"), other("job", "download", third, "partial")
+    assert (waited.code, bool(downloaded.code), texts(shell.home / "partial")) == (124, True, {})
+    assert "could lack a rerun" in waited.err
+    assert "could lack a rerun" in downloaded.err
+    job = other.client().job(third)
+    for read in (job.wait, job.status, job.tasks, lambda: job.download(shell.home / "partial")):
+        with pytest.raises(fofoca.Unavailable, match="could lack a rerun"):
+            read()
+    other.ok("job", "wait", third, "--this-run")
+    other.ok("job", "download", third, "--this-run", "partial")
+    shell.start_hosts("n1")
+    assert other.ok("job", "wait", first).err == ""
 
 
 @with_shell
