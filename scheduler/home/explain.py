@@ -405,7 +405,8 @@ def _describe_unschedulable(job: Job, diagnosis: Diagnosis, diagnoses: Diagnosis
         return f"no {noun}{in_partition} has enough of all the requested resources"
     if excluded:
         noun = f"eligible node{in_partition}"
-    return _describe_oversized(job, exhausted.dimension, exhausted.need, diagnosis.largest[exhausted.dimension], noun)
+    text = _describe_oversized(job, exhausted.dimension, exhausted.need, diagnosis.largest[exhausted.dimension], noun)
+    return text + diagnosis.suggest_type(exhausted.dimension)
 
 
 def _describe_oversized(job: Job, dimension: str, need: int, largest: int, noun: str) -> str:
@@ -503,7 +504,9 @@ def _describe_first_failure(job: Job) -> str:
 
 def describe_causes(job: Job, diagnosis: Diagnosis) -> list[str]:
     """List the reasons why nodes cannot accept a task, and any other reasons why it is not placed."""
-    causes = [dimension.describe(diagnosis.nodes) for dimension in diagnosis.exhausted()]
+    causes = [
+        short.describe(diagnosis.nodes) + diagnosis.suggest_type(short.dimension) for short in diagnosis.exhausted()
+    ]
     if diagnosis.with_foreign_gpus:
         causes.append("a GPU of other jobs has space, but sharing it needs share_gpus=true in both partitions")
     if headroom := diagnosis.describe_headroom():

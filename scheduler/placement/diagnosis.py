@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 
 import msgspec
 
-from scheduler.model.formatting import format_count
+from scheduler.model.formatting import did_you_mean, format_count
 from scheduler.model.gpu_packing import fits_beside_other_group
 from scheduler.model.gpus import GPU, part_of
 from scheduler.model.job import Constraint
@@ -105,6 +105,7 @@ class Diagnosis:
         self._constraints = constraints
         self._short: dict[str, list[tuple[Shortage, bool]]] = {}
         self._withdrawn = Counter[str]()
+        self._offered: set[str] = set()
         self._disabled: dict[tuple[str, str], tuple[int, list[str]]] = {}
         self.nodes = self.able = self.fitting = 0
         self.large_enough = 0
@@ -137,6 +138,8 @@ class Diagnosis:
 
     def add_node(self, node: Node) -> None:
         self.nodes += 1
+        if self._request.extra:
+            self._offered.update(name for name, _ in node.largest.extra)
         constraint = first_unmet(self._constraints, node.labels)
         # The labels of a host that is off are known, so it is named only if waking it would help.
         is_excluded_while_off = constraint is not None and node.power.may_be_off and FAILOVER_LABEL not in node.labels
@@ -204,6 +207,13 @@ class Diagnosis:
         if count < (WAKING_NAMED_MAX if reason == WAKING else NAMED_MAX):
             names.append(node.name)
         self._disabled[reason, detail] = count + 1, names
+
+    def suggest_type(self, dimension: str) -> str:
+        """Return a text to append if no node has a type such as `gpu/H200`, but one has a similar type."""
+        resource, _, wanted = dimension.partition("/")
+        types = sorted(name.partition("/")[2] for name in self._offered if name.startswith(f"{resource}/"))
+        hint = "" if wanted in types else did_you_mean(wanted.lower(), types)
+        return hint and f" ({hint.strip()})"
 
     def disabled(self) -> tuple[DisabledNodes, ...]:
         return tuple(DisabledNodes(*key, count, tuple(names)) for key, (count, names) in self._disabled.items())

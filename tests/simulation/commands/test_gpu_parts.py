@@ -356,3 +356,12 @@ def test_operator_is_told_that_the_partition_all_is_not_the_default(shell: Shell
     shell.output("fofoca settings set partition/all default=false")
     assert not shell.run("fofoca settings set partition/main default=true").err
     assert not shell.run("fofoca settings set partition/all gpu_idle_cancel=2h").err
+
+
+@with_shell
+def test_unknown_type_gets_a_suggestion(shell: Shell, gpus: SharedGpus) -> None:
+    gpus.start(shell)
+    for request, is_typo in (("H200:1", True), ("h20:1", True), ("h200:3", False), ("l4:1", False)):
+        submitted = shell("submit", "--image", "busybox", "--gpus", request, "--", "serve")
+        assert ("did you mean h200?" in submitted.err.lower()) == is_typo, submitted.err
+    assert "Did you mean h200?" in shell.login("ana").run("sbatch --gpus H200:1 --wrap true").err
