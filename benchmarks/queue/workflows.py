@@ -137,12 +137,14 @@ def cpu_times_s(agent_processes: Sequence[psutil.Process]) -> Row:
     if agent_processes:
         totals |= {"agents": 0.0, "etcd": 0.0}
     for process in psutil.Process().children(recursive=True):
-        with suppress(psutil.NoSuchProcess):
+        try:
             times = process.cpu_times()
-            totals["processes"] += times.user + times.system + times.children_user + times.children_system
             part = "agents" if process in agent_processes else process.name()
-            if part in totals:
-                totals[part] += times.user + times.system
+        except psutil.NoSuchProcess:  # Its time has passed to its parent, which has already been counted.
+            return cpu_times_s(agent_processes)
+        totals["processes"] += times.user + times.system + times.children_user + times.children_system
+        if part in totals:
+            totals[part] += times.user + times.system
     return totals
 
 
