@@ -466,13 +466,7 @@ class HomeService:
                 per_instance_paths.append(path)  # This also records that the user has accepted the loss.
             if not implied.is_loss_accepted(spec, former, path):
                 risks.append(implied.loss_risk(spec, path, danger))
-        resolved = self._with_user_volumes(owner, spec)
-        new_volumes = []
-        if former is not None and self._volumes is not None:
-            added = [name for name in resolved.files.personal_volumes if name not in former.files.personal_volumes]
-            await self._volumes.refresh_if_unknown(owner, added)
-            new_volumes = [name for name in added if name and not self._volumes.registry.node_of(owner, name)]
-        risks += implied.unmounted_volume_risks(former, resolved, new_volumes)
+        risks += implied.unmounted_volume_risks(former, self._with_user_volumes(owner, spec))
         return implied.with_instance_volumes(spec, per_instance_paths), warnings, risks
 
     async def _image_volume_paths(self, spec: JobSpec, former: JobSpec | None) -> tuple[list[str], list[Risk]]:

@@ -2,7 +2,7 @@
 
 import re
 import zlib
-from collections.abc import Collection, Sequence
+from collections.abc import Sequence
 
 from msgspec.structs import replace
 
@@ -72,31 +72,24 @@ def unsaved_file_risks(running: JobSpec, successor: JobSpec, paths: Sequence[str
     return risks
 
 
-def unmounted_volume_risks(former: JobSpec | None, spec: JobSpec, new_volumes: Collection[str]) -> list[Risk]:
-    """Return a risk for each volume whose files the complete `spec` would no longer have.
+def unmounted_volume_risks(former: JobSpec | None, spec: JobSpec) -> list[Risk]:
+    """Return a risk for each volume whose files the complete `spec` would no longer have at a `VOLUME`.
 
-    That applies at a `VOLUME`, and where one of the `new_volumes` replaces a writable volume. Replacing a volume with
-    an existing one is the user's own choice.
+    Replacing one named volume with another is the user's own choice.
     """
     if former is None:
         return []
-    mounted = set(map(_user_volume, spec.files.volumes))
+    mounted = {volume.folder.partition("/")[0] for volume in spec.files.volumes if volume.name == PERSONAL_VOLUMES_ROOT}
     dropped = [volume for volume in image_volumes(former) if volume.folder not in mounted]
     new_paths = {volume.target for volume in image_volumes(spec) if volume not in former.files.volumes}
-    empty_paths = {volume.target for volume in spec.files.volumes if _user_volume(volume) in new_volumes}
-    new_paths |= empty_paths - {volume.target for volume in former.files.volumes if volume.read_only}
     replaced = [volume for volume in former.files.volumes if volume.target in new_paths]
     risks = []
-    for volume in dict.fromkeys((*dropped, *replaced)):
+    for volume in (*dropped, *replaced):
         name = volume.folder if volume.name == PERSONAL_VOLUMES_ROOT else volume.name
         danger = f"The service {spec.name} would start without its files in {volume.target}, which stay in the volume"
         remedy = "Mount that volume, or copy its files to the new one first."
         risks.append(Risk(RiskCode.EPHEMERAL_VOLUME, f"{danger} {name}.", remedy))
     return risks
-
-
-def _user_volume(volume: Volume) -> str:
-    return volume.folder.partition("/")[0] if volume.name == PERSONAL_VOLUMES_ROOT else ""
 
 
 def unknown_volume_risks(spec: JobSpec, reason: str) -> list[Risk]:

@@ -112,8 +112,6 @@ async def test_deployment_that_leaves_the_images_volume_behind_needs_consent(clu
     await import_database(cluster)
     await send(cluster, "PUT", "services/other", mounting("named"))
     assert "volume named." in await refusal(cluster, "PUT", "services/other", DATABASE)
-    assert "volume named." in await refusal(cluster, "PUT", "services/other", mounting("chosen"))
-    await send(cluster, "POST", "jobs", mounting("chosen") | {"argv": ["exit", "0"]})
     await send(cluster, "PUT", "services/other", mounting("chosen"))
 
 
