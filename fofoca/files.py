@@ -19,7 +19,7 @@ from fofoca.routes import API
 from fofoca.sync_manifest import MANIFEST
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
-from fofoca.wholes import run_of, uncombined_runs
+from fofoca.wholes import run_of
 lazy from fofoca.result_names import ResultNames
 lazy from fofoca.sync_cache import SyncCache, run_key
 lazy from fofoca.sync_results import Runs, merge_results, retire_results
@@ -144,11 +144,9 @@ def download(
     # A later step has the newer version of a file.
     steps = {step["name"]: _stored_artifacts(agents, step["id"], reruns) for step in reversed(job.get("steps", ()))}
     parts = {step: stored for step, stored in (steps or {"": whole}).items() if stored.runs or stored.is_stopping}
-    other_runs = uncombined_runs(agents, job, reruns)
     if not parts:
-        require_complete(agents, other_runs, warn)
         raise NoArtifacts(_describe_no_artifacts(job))
-    dangers = [*dangers, *other_runs]
+    dangers = list(dangers)
     if any(stored.is_stopping for stored in parts.values()):
         text = f"Cancelled tasks have not stored their results yet. Run `fofoca job download {job_id}` later."
         dangers.append(Danger(MISSING_RESULTS, text))

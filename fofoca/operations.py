@@ -39,7 +39,7 @@ from fofoca.routes import API
 from fofoca.steps import Operation
 from fofoca.transport.agents import ApiResponse
 from fofoca.warning_kinds import WarningText, as_delay, relayed
-from fofoca.wholes import OLD_NODE, RunEvents, missing_runs, possible_runs, refuses_whole, run_of
+from fofoca.wholes import OLD_NODE, RunEvents, missing_runs, refuses_whole, run_of
 
 LONG_POLL_S = 10.0
 """The time for which a node holds a request open. A silent node is abandoned after this time plus the margin."""
@@ -225,8 +225,7 @@ class Operations:
             tasks += (Task.from_json(task, run_of(raw, task)) for task in raw["tasks"])
             if len(raw["tasks"]) < TASKS_PER_PAGE:
                 break
-        yield from self._require_all_runs(raw, reruns)
-        for step in raw.get("steps", ()):
+        for step in _checked(raw, reruns).get("steps", ()):
             _, step_tasks = yield from self.tasks(step["id"], reruns)
             tasks += step_tasks
         return JobStatus.from_json(raw, raw["counts"]), tasks
@@ -262,17 +261,12 @@ class Operations:
             job = response.json()
             status = JobStatus.from_json(job, job["counts"])
             if status.is_finished:
-                yield from self._require_all_runs(job, reruns)
+                _checked(job, reruns)
                 if check and status.state != "succeeded":
                     raise JobFailed(job_id, status.state, _failure_reason(job))
                 return status
             if self._is_past(until):
                 raise WaitTimeout(f"Job {job_id} is still {status.state} after {timeout:g} s.")
-
-    def _require_all_runs(self, job: JobDocument, reruns: int | None) -> Operation[None]:
-        if reruns and "runs" not in _checked(job, reruns):
-            namesakes = yield from self._get(API.list_jobs(owner=job["owner"], name=job["name"]))
-            require_complete(self.cluster.agents(), possible_runs(job, namesakes.json()), warn_caller)
 
     def _wait_s(self, until: float | None) -> float:
         if until is None:

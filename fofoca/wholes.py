@@ -1,11 +1,10 @@
 """Read the documents of a whole, which is a job with its reruns, or a workflow. The home node combines the runs."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Any
 
 from fofoca.api import QueryValue
-from fofoca.documents import EventDocument, JobDocument, JobSummaryDocument, NamedJobsDocument, TaskDocument
-from fofoca.risks import MISSING_RESULTS, Danger
+from fofoca.documents import EventDocument, JobDocument, NamedJobsDocument, TaskDocument
 from fofoca.transport.agents import Agents
 from fofoca.warning_kinds import WarningText, as_advice
 
@@ -38,29 +37,6 @@ def missing_runs(job: JobDocument) -> list[WarningText]:
         return []
     text = f"reruns of job {job['id']} are not included, because its home node is unreachable or runs release 0.10"
     return [as_advice(text)]
-
-
-def uncombined_runs(agents: Agents, job: JobDocument, reruns: int | None) -> list[Danger]:
-    """Return the `possible_runs` of a response that lacks the requested reruns. This call blocks."""
-    if not reruns or "runs" in job:
-        return []
-    return possible_runs(job, agents.list_jobs(owner=job["owner"], name=job["name"]).json())
-
-
-def possible_runs(job: JobDocument, namesakes: Iterable[JobSummaryDocument]) -> list[Danger]:
-    """Return a danger if a job of release 0.10 may have another run that changes its result.
-
-    That release reports only which script a rerun continues. Any later array of the same name may repeat a failed one.
-    """
-    for other in namesakes:
-        first, second = (job, other) if job["id"] < other["id"] else (other, job)
-        is_array = bool(job["asked"].get("array") and other["asked"].get("array"))
-        continues = second["asked"].get("original_job") == (first["asked"].get("original_job") or first["id"])
-        is_related = (continues and (is_array or first is job)) or (is_array and first["state"] != "succeeded")
-        if is_related and other["id"] != job["id"] and other["home"] == job["home"]:
-            text = f"Job {other['id']} may be another run of job {job['id']}, and release 0.10 cannot combine runs."
-            return [Danger(MISSING_RESULTS, f"{text} Select each one with --this-run, or upgrade {job['home']}.")]
-    return []
 
 
 def refuses_whole(problem: Mapping[str, Any]) -> bool:

@@ -5,14 +5,11 @@ import time
 
 import click
 
-from fofoca.risks import require_complete
 from fofoca.transport.agents import Agents
-from fofoca.wholes import uncombined_runs
 from fofoca_cli import output
 from fofoca_cli.arguments import READ_WHOLE_ID
 from fofoca_cli.support import connect
 from fofoca_cli.support.exit_codes import TASK_FAILED, TIMED_OUT, CommandError
-from fofoca_cli.support.risk_prompt import print_warning
 from fofoca_cli.support.waiting import UNAVAILABLE, wait_for
 from fofoca_cli.wholes import checked, this_run_option, unsuccessful_parts
 from node.base.errors import AgentUnreachable, ApiProblem
@@ -40,7 +37,6 @@ def wait(ids: tuple[int, ...], timeout: str | None, reruns: int | None, as_json:
         job = wait_for(agents, job_id, deadline, reruns=reruns)
         if job is None:
             raise CommandError(_timeout_message(agents, job_id, str(timeout), reruns), TIMED_OUT)
-        require_complete(agents, uncombined_runs(agents, job, reruns), print_warning)
         finished_jobs.append(checked(job, reruns))
         for part in unsuccessful_parts(agents, job):
             print(f"fofoca: {describe_outcome(part)}", file=sys.stderr)

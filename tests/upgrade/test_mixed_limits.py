@@ -4,7 +4,6 @@ from functools import partial
 
 import pytest
 
-import fofoca
 from scheduler.model.cluster_version import CURRENT
 from tests.end_to_end.agents import Agents
 from tests.end_to_end.command_line import CommandLine, eventually
@@ -120,18 +119,3 @@ def test_commands_warn_that_a_released_home_covers_only_one_run(agents, released
     waited = command("job", "wait", *jobs)
     assert (waited.code, waited.err.count("are not included")) == (1, 3)
     assert "warning" not in command("job", "wait", "--this-run", jobs[0]).err
-
-    sweep = command.ok("submit", "--hold", "--array", "0-1", "--", "true").out.strip()
-    command.ok("job", "cancel", sweep)
-    assert command("job", "wait", sweep).code == 1, "its namesakes are no arrays"
-    rerun = command.ok("job", "rerun", sweep, "--failed").out.strip()
-    command("job", "cancel", rerun)
-    for job, other in ((sweep, rerun), (rerun, sweep)):
-        for action in ("wait", "download"):
-            refused = command("job", action, job)
-            assert (refused.code, f"Job {other} may be another run" in refused.err) == (74, True), refused.err
-    assert command("job", "wait", sweep, "--this-run").code == 1
-    with fofoca.Client(old.url, token=old.token) as client:
-        for read in (client.job(int(rerun)).wait, client.job(int(rerun)).tasks):
-            with pytest.raises(fofoca.IncompleteResults, match="may be another run"):
-                read()
