@@ -508,11 +508,17 @@ class Executor(concurrent.futures.Executor):
 
 @atexit.register
 def _at_exit() -> None:
+    errors = []
     for executor in _own_executors():
-        executor._at_exit()
+        try:
+            executor._at_exit()
+        except Exception as error:  # noqa: BLE001 (an unread error must not cost the calls of other executors)
+            errors.append(error)
     for pool in list(_pools):  # The workers of a dropped executor may still be stopping.
         if pool.pid == os.getpid():
             pool.close(wait=True)
+    if errors:
+        raise errors[0]
 
 
 def _finish_callbacks() -> None:
@@ -527,7 +533,7 @@ def _finish_callbacks() -> None:
             executor._interrupt()
 
 
-# The standard executors use the same hook. An `atexit` handler is too late, because the watcher must start threads.
+# The standard executors use the same hook. After it, their pools would refuse the work of a callback.
 threading._register_atexit(_finish_callbacks)  # type: ignore[attr-defined]
 
 
