@@ -6,6 +6,7 @@ import os
 import pickle
 import random
 import re
+import resource
 import shutil
 import signal
 import subprocess
@@ -34,15 +35,26 @@ from fofoca.functions.objects import Objects
 from fofoca.functions.task_events import log_levels, show_live
 from fofoca.functions.versions import VersionCheck
 from fofoca.functions.watcher import Watcher, _describe_repetitions
-from fofoca.functions.worker import layout, loading
+from fofoca.functions.worker import layout, loading, supervisor
+from tests.fofoca.worker_command import worker_command
 
 
-def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> tuple[list[Outcome], bytes]:
-    """Run a batch as a task does, including its further attempts. Return its outcomes and its live entries."""
+def prepare_task(directory: Path, function: Any, calls: list[tuple[Any, ...]]) -> None:
     sections = [pickle.dumps((0, [(len(calls), [])])), pickling.dumps((function, log_levels())), pickling.dumps(calls)]
     directory.mkdir(exist_ok=True)
     for archive in (payload.runtime_archive(), payload.batches_archive(sections)):
         extract(archive.chunks(), directory)
+
+
+def run_attempt(directory: Path, setup: str = "") -> subprocess.CompletedProcess[str]:
+    """Run one attempt of a prepared task, in whose process `setup` runs first."""
+    env = {layout.CALL_LIMITS: "0"}
+    return subprocess.run(worker_command(setup), cwd=directory, env=env, capture_output=True, text=True, check=False)
+
+
+def run_task(directory: Path, function: Any, calls: list[tuple[Any, ...]], **env: str) -> tuple[list[Outcome], bytes]:
+    """Run a batch as a task does, including its further attempts. Return its outcomes and its live entries."""
+    prepare_task(directory, function, calls)
     command = [sys.executable, "-S", payload.WORKER, payload.PYTHON_VERSION]
     env.setdefault(layout.CALL_LIMITS, "0")
     for _ in range(2 * len(calls)):
@@ -460,3 +472,107 @@ def test_link_to_an_upload_in_another_tasks_directory_is_no_change(tmp_path: Pat
     (tmp_path / "task").mkdir()
     (tmp_path / "task/data").touch()
     assert values_of(tmp_path / "task", call, [()]) == [None]
+
+
+def test_call_that_runs_out_of_memory_fails_only_as_the_first_of_its_process(tmp_path: Path) -> None:
+    def call(number: int) -> int:
+        if number < 0 or hasattr(sys, "leak"):
+            signal.raise_signal(signal.SIGKILL)
+        sys.leak = number
+        return number
+
+    counts_kills = "from _fofoca_worker import supervisor; supervisor._oom_kills = iter(range(99)).__next__"
+    for second, expected in ((2, [2]), (-2, [])):
+        prepare_task(task := tmp_path / str(second), call, [(1,), (second,)])
+        run_attempt(task, counts_kills)
+        outcomes, _ = payload.decode_results((task / layout.RESULT).read_bytes())
+        assert [outcome.values for outcome in outcomes] == [[1], expected]
+        assert (task / layout.JOURNAL).exists(), "the node fails the task, and its retry would repeat all calls"
+
+
+def test_retry_of_a_task_whose_artifact_was_missing_repeats_no_call(tmp_path: Path) -> None:
+    first, second = (values_of(tmp_path, os.getpid, [()], **{layout.RETURNED_FILES: "model"}) for _ in range(2))
+    assert first == second
+
+
+def test_log_of_the_last_attempt_has_the_errors_of_earlier_ones(tmp_path: Path) -> None:
+    def call(number: int) -> float:
+        if number and not hasattr(sys, "is_last_attempt"):
+            os.kill(os.getppid(), signal.SIGTERM)
+            signal.pause()
+        return 1 / number
+
+    prepare_task(tmp_path, call, [(0,), (1,)])
+    assert run_attempt(tmp_path).returncode == layout.UNFINISHED
+    assert "ZeroDivisionError" in run_attempt(tmp_path, "sys.is_last_attempt = True").stderr
+
+
+def test_slow_call_is_killed_although_another_process_exits_during_the_search(monkeypatch) -> None:
+    with subprocess.Popen(["cat"], stdin=subprocess.PIPE) as process, monkeypatch.context() as patch:
+        patch.setattr(os, "listdir", lambda _: ["99999999"])
+        supervisor._kill_tree(process.pid)
+    assert process.returncode == -signal.SIGKILL
+
+
+def test_file_is_noticed_although_the_time_of_its_directory_has_not_changed(tmp_path: Path) -> None:
+    def call(name: str) -> None:
+        if name:
+            Path(name).touch()
+        else:  # The clock stops.
+            root, status, stat = os.getcwd(), os.stat("."), os.stat
+            os.stat = lambda path, **options: status if path == root else stat(path, **options)
+            time.time_ns = lambda: status.st_ctime_ns
+
+    assert list(map(summary, values_of(tmp_path, call, [("",), ("lost",)]))) == [None, fofoca.UnsafeCall]
+
+
+def test_call_may_leave_a_directory_that_cannot_be_listed(tmp_path: Path) -> None:
+    def exceed_path_limit() -> None:
+        for _ in range(20):
+            os.mkdir("x" * 250)
+            os.chdir("x" * 250)
+
+    assert values_of(tmp_path, exceed_path_limit, [()]) == [None]
+
+
+def test_uploaded_lines_of_a_log_do_not_return_to_the_client(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    class Import:
+        def __reduce__(self) -> Any:
+            return exec, ("import logging; logging.getLogger('model').addHandler(logging.FileHandler('run.log'))", {})
+
+    monkeypatch.chdir(tmp_path)
+    Path("task").mkdir()
+    for path in ("run.log", "task/run.log"):
+        Path(path).write_text("old\n")
+    module = Import()
+    values_of(tmp_path / "task", lambda: module or logging.getLogger("model").warning("new"), [()])
+    assert Path("run.log").read_text() == "old\nnew\n"
+
+
+def test_output_arrives_although_the_disk_was_full(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def call() -> None:
+        limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+        resource.setrlimit(resource.RLIMIT_FSIZE, (0, limits[1]))
+        print("text", flush=True)
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+
+    assert values_of(tmp_path, call, [()]) == [None]
+    assert capsys.readouterr().err == "text\n"
+
+
+def test_plain_function_may_return_a_value_that_needs_cloudpickle(tmp_path: Path) -> None:
+    (function,) = values_of(tmp_path, eval, [("lambda: 7", {})])
+    assert function() == 7
+
+
+def test_idle_thread_pool_does_not_delay_the_exit(tmp_path: Path) -> None:
+    source = "import concurrent.futures, sys; sys.pool = concurrent.futures.ThreadPoolExecutor(); sys.pool.submit(int)"
+    prepare_task(tmp_path, exec, [(source, {})])
+    process = run_attempt(tmp_path)
+    assert (process.returncode, process.stderr) == (0, "")
+
+
+def test_task_that_lacks_the_client_library_imports_the_sent_one(tmp_path: Path) -> None:
+    (package := tmp_path / layout.MODULES / "fofoca").mkdir(parents=True)
+    (package / "__init__.py").write_text("ORIGIN = 'sent'")
+    assert values_of(tmp_path, eval, [("__import__('fofoca').ORIGIN", {})]) == ["sent"]

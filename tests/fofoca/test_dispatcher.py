@@ -14,7 +14,7 @@ import time
 import warnings
 import weakref
 from collections.abc import Callable, Sequence
-from pathlib import Path
+from pathlib import Path, PureWindowsPath
 from types import SimpleNamespace
 from typing import Any
 
@@ -30,6 +30,7 @@ from fofoca.functions.machine.job_queue import HOLD_S, INLINE_BYTES_MAX, PROBE_S
 from fofoca.functions.machine.model import Call, Content, Outcome, Source, Work
 from fofoca.functions.task_events import show_live
 from fofoca.functions.worker import budget, layout
+from fofoca.functions.worker.initializer import _comparable
 
 CAPACITY = 8
 
@@ -375,3 +376,58 @@ def call():
         process.communicate()
     outcomes, _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
     assert [outcome.values for outcome in outcomes] == [[(1, 1)], [(1, 2)]]
+
+
+def test_calls_after_an_initializer_have_its_class_attributes_and_the_clients_later_changes(tmp_path: Path) -> None:
+    source = """
+from types import SimpleNamespace
+POINTS = [SimpleNamespace(x=0) for _ in range(9)]
+class State: model = None
+def set_up(): State.model = len(POINTS)
+def call(): return State.model, POINTS[-1].x
+"""
+    exec(source, script := {"__name__": "__main__"})
+    (tmp_path / layout.DIRECTORY).mkdir()
+    (tmp_path / layout.INITIALIZER).write_bytes(pickling.dumps((script["set_up"], (), {})))
+    script["POINTS"][-1].x = 5
+    with start_worker(tmp_path, [(script["call"],)] * 2, 3600) as process:
+        process.communicate()
+    outcomes, _ = payload.decode_results((tmp_path / layout.RESULT).read_bytes())
+    assert [outcome.values for outcome in outcomes] == [[(9, 5)]] * 2
+
+
+def test_call_that_only_an_earlier_attempt_of_its_job_has_started_gets_the_id_of_its_new_job() -> None:
+    harness, futures = with_shared_job(3)
+    job = harness.jobs[-1]
+    _Progress(harness.queue, job.shipment).deliver_early(2, b"")
+    job.finish(count=1)
+    harness.advance(HOLD_S)
+    (repeated,) = (later for later in harness.jobs[PROBES + 1 :] if 3 in later.numbers)
+    repeated.finish()
+    assert futures[1].job is repeated
+
+
+def test_lost_input_of_a_call_with_a_failed_input_is_not_computed_again() -> None:
+    harness = Harness()
+    harness.queue.repetitions_max = 1
+    failed, lost = harness.submit(2)
+    source = Source(SimpleNamespace(drop=id, values=set(), is_eager=False), "artifacts", "digest")
+    harness.jobs[0].deliver([Outcome([], KeyError())])
+    harness.jobs[1].deliver([Outcome([], None, 0.001, Content(b"", source, "large"))])
+    source.digest = ""
+    (dependent,) = harness.submit(1, "g", [failed, lost])
+    assert (type(dependent.exception(0)), harness.advance(HOLD_S)) == (fofoca.DependencyFailed, [1, 1])
+
+
+def test_path_in_a_result_arrives_on_a_system_without_posix_paths(monkeypatch: pytest.MonkeyPatch) -> None:
+    record = pickle.dumps((pickle.dumps([Path("out/model")]), b"", "", 0.5))
+    monkeypatch.setattr(pickling, "Path", PureWindowsPath)
+    assert payload.decode_results(record)[0][0].values == [PureWindowsPath("out/model")]
+
+
+def test_initializer_notices_a_change_of_any_object_in_a_list() -> None:
+    def summary(changed: int) -> object:
+        return _comparable([SimpleNamespace(x=number == changed) for number in range(50)])
+
+    assert summary(0) == summary(0)
+    assert len(set(map(summary, range(50)))) == 50

@@ -9,6 +9,7 @@ import py_compile
 import random
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 from types import ModuleType
 
@@ -565,3 +566,78 @@ def test_later_change_of_a_variable_does_not_reach_a_call_that_is_being_pickled(
     own.RATE = 2
     project.code()
     assert (earlier, project.changes.changes.keys()) == ({}, {"own"})
+
+
+def test_module_without_a_file_is_sent_again_if_it_is_patched_in_place(project):
+    project.write("own.py", "def value(): return 1")
+    own = importlib.import_module("own")
+    project.code()
+    (project.root / "own.py").unlink()
+    project.code()
+    exec("def value(): return 2", patched := {})
+    own.value.__code__ = patched["value"].__code__
+    assert project.run(own.value) == 2
+
+
+def test_lazy_import_that_only_the_client_can_perform_fails_only_the_calls_that_use_it(project, monkeypatch):
+    monkeypatch.setitem(sys.modules, "only_in_client", module := ModuleType("only_in_client"))
+    module.NUMBER = 7
+    project.write("own.py", "lazy from only_in_client import NUMBER\ndef value(): return NUMBER")
+    own = importlib.import_module("own")
+    assert own.value() == 7
+    assert (project.run(lambda: own.__name__), project.run(own.value)) == ("own", "refused: own.NUMBER")
+
+
+def test_variable_that_another_import_fills_is_available_although_it_cannot_be_sent(project):
+    project.write("own/__init__.py", "from .part import LOCKS\nimport threading\nLOCKS['a'] = threading.Lock()")
+    project.write("own/part.py", "LOCKS = {}\ndef names(): return list(LOCKS)")
+    assert project.run(importlib.import_module("own.part").names) == ["a"]
+
+
+def test_initializer_can_fill_a_variable_that_cannot_be_sent(project):
+    project.write("own.py", "import threading\nLOCKS = []\ndef set_up(count): LOCKS.extend([threading.Lock()] * count)")
+    own = importlib.import_module("own")
+    own.set_up(1)
+    task = project.submit(lambda: len(own.LOCKS))
+    (task / layout.INITIALIZER).write_bytes(pickling.dumps((own.set_up, (2,), {})))
+    assert project.result(task) == 2
+
+
+def test_object_whose_constructor_reads_the_process_id_belongs_to_the_task(project):
+    project.write("own.py", "import os\nclass Run:\n def __init__(self): self.pid = os.getpid()\nRUN = Run()")
+    own = importlib.import_module("own")
+    assert project.run(lambda: own.RUN.pid - os.getpid()) == 0
+
+
+def test_module_that_a_sent_variable_imports_has_the_clients_variables(project):
+    project.write("own/__init__.py", "MODEL = None\ndef value(): return MODEL.rate()")
+    project.write("own/part.py", "RATE = int('1')\nclass Model:\n def rate(self): return RATE")
+    own, part = map(importlib.import_module, ("own", "own.part"))
+    project.code()
+    own.MODEL, part.RATE = part.Model(), 2
+    assert project.run(lambda: __import__("own").value()) == 2
+
+
+@pytest.mark.parametrize("is_agent", [False, True])
+def test_package_has_the_data_files_of_its_installed_copy_but_not_those_of_the_agent(project, is_agent):
+    project.write("own/__init__.py", "import os\ndef value(): return os.path.exists(f'{__path__[0]}/table.csv')")
+    task = project.submit(importlib.import_module("own").value)
+    project.write("own/table.csv", "")
+    if is_agent:
+        project.write("_fofoca_main.py", "")
+    project.environment["PYTHONPATH"] = str(project.root.rename(project.root.with_name("packages")))
+    assert project.result(task) != is_agent
+
+
+@pytest.mark.slow
+def test_executor_in_a_task_passes_on_the_modules_and_the_runtime_that_it_has_received(project):
+    def sent_files():
+        names = extract(payload.runtime_archive().chunks(), tempfile.mkdtemp(dir=project_directory))
+        return LocalModules().current(["own"]).files | dict.fromkeys(names)
+
+    project_directory = project.root.parent
+    project.write("own.py", "SENT = 1")
+    task = project.submit(sent_files)
+    project.write("own.py", "EDITED = 1")
+    files = {os.path.basename(path): content for path, content in project.result(task).items()}
+    assert (files["own.py"], "cloudpickle.pyc" in files) == (b"SENT = 1", True)

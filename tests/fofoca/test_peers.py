@@ -46,3 +46,10 @@ def test_worker_sends_nothing_to_a_peer_without_a_certificate(peer):
     with context.wrap_socket(socket.create_connection(peer)) as stream, pytest.raises(OSError):  # noqa: PT012
         stream.sendall(b"name")
         stream.recv(1, 0) or stream.sendall(CONTENT * 10)
+
+
+def test_worker_that_cannot_accept_peers_refuses_them_instead_of_letting_them_wait():
+    with peers.listen("127.0.0.1") as listener:
+        listener.shutdown(socket.SHUT_RDWR)
+        peers.serve(listener, IDENTITY)
+        assert listener.fileno() == -1

@@ -59,3 +59,14 @@ def test_downloads_stop_at_a_failure_of_the_cluster_but_not_at_that_of_a_call(st
     store.values.update(values)
     store.download_all()
     assert len(caplog.messages) == warning_count
+
+
+def test_loaded_buffer_does_not_retain_the_deleted_download(store, tmp_path):
+    data = pickle.dumps([pickle.PickleBuffer(bytearray(b"content"))], 5, buffer_callback=lambda _: False)
+    archive = pack_bytes({"result": data, "result.0": b"content"})
+    (tmp_path / "download").write_bytes(b"".join(archive.chunks()))
+    source = store.new()
+    source.path = str(tmp_path / "download")
+    (buffer,) = sources.load(Value(Content(b"", source, "result")))
+    assert bytes(buffer) == b"content"
+    assert str(tmp_path) not in Path("/proc/self/maps").read_text()

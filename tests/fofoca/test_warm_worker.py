@@ -2,12 +2,14 @@
 
 import os
 import pickle
+import resource
 import shutil
 import signal
 import socket
 import subprocess
-import sys
+import threading
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -16,15 +18,16 @@ from fofoca.functions import payload, pickling
 from fofoca.functions.task_events import log_levels
 from fofoca.functions.worker import layout
 from fofoca.functions.worker.warm import encode_message, read_message
+from tests.fofoca.worker_command import worker_command
 from tests.waiting import eventually
 
 
 class Worker(ExitStack):
     """The client's side of the protocol of `worker/warm.py`."""
 
-    def start(self) -> None:
+    def connect(self) -> None:
         extract(payload.runtime_archive().chunks(), ".")
-        command = [sys.executable, "-S", payload.WORKER, payload.PYTHON_VERSION]
+        command = worker_command("from _fofoca_worker import guard; guard.LINGER_S = 0; guard.THREADS_WAIT_S = 600")
         pipes = dict.fromkeys(("stdin", "stdout"), subprocess.PIPE)
         self.process = self.enter_context(subprocess.Popen(command, env={}, process_group=0, **pipes))
         self.callback(self._kill)
@@ -37,6 +40,9 @@ class Worker(ExitStack):
         os.close(worker_output)
         self.output = self.enter_context(open(own_output, "wb", buffering=0))  # noqa: SIM115
         self.input = self.enter_context(open(own_input, "rb"))  # noqa: SIM115
+
+    def start(self) -> None:
+        self.connect()
         self.output.write(encode_message(("", "")))
         self.read()
 
@@ -50,10 +56,10 @@ class Worker(ExitStack):
             pass
         return message
 
-    def send(self, function, *calls, dropped=()) -> None:
+    def send(self, function, *calls, dropped=(), needs=()) -> None:
         """Request a batch with these arguments."""
         sections = [pickling.dumps((function, log_levels())), pickling.dumps(list(calls))]
-        call = ([], sections, (0, len(calls), False), True, False)
+        call = (list(needs), sections, (0, len(calls), False), True, False)
         self.output.write(encode_message((call, {}, {}, list(dropped), None)))
 
     def value(self):
@@ -118,3 +124,32 @@ def test_worker_that_yields_ignores_a_further_call_and_waits_for_the_end_of_the_
     worker.output.close()
     assert worker.process.wait() == 0
     assert (os.path.exists("started"), os.path.exists(layout.SAVED)) == (False, True)
+
+
+def test_crash_saves_a_result_that_the_worker_has_only_received(worker):
+    name = f"{layout.VALUE_PREFIX}received"
+    os.makedirs(layout.OBJECTS)
+    Path(layout.OBJECTS, name).touch()
+    worker.send(os._exit, (3,), needs=[(name, "member")])
+    assert worker.process.wait() == 3
+    assert name in os.listdir(layout.SAVED)
+
+
+def test_worker_responds_although_its_disk_is_full(worker):
+    assert worker.call(resource.setrlimit, resource.RLIMIT_FSIZE, (0, 0)) is None
+    assert worker.call(abs, -1) == 1
+
+
+def test_files_that_a_thread_holds_are_flushed_when_the_session_expires(worker):
+    def leave_files():
+        with open(os.devnull, "w") as closed:
+            pass
+        file = open("open", "wb")  # noqa: SIM115
+        file.write(b"text")
+        threading.Thread(target=lambda *_: signal.pause(), args=(closed, file), daemon=True).start()
+
+    worker.session.close()
+    worker.input.close()
+    worker.send(leave_files, ())
+    assert worker.process.wait() == 0
+    assert Path("open").read_text() == "text"

@@ -318,3 +318,28 @@ def test_one_long_pause_after_missed_operations_is_no_proof_of_the_order() -> No
         saves.rename("", "model")
         replace(saves, "optimizer", pause_s)
     assert saves.complete() is None
+
+
+def test_extra_write_between_equally_paced_saves_does_not_mix_them() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    replace(saves, "model", 0.2)
+    whole = {replace(saves, "optimizer", 0.2), replace(saves, "optimizer", 0.2)}
+    for _ in range(5):
+        replace(saves, "model", 0.2)
+        whole.add(replace(saves, "optimizer", 0.2))
+        assert (save := saves.complete()) is None or save.state in whole
+
+
+def test_save_that_first_renames_the_old_file_away_ends_before_the_new_file_begins() -> None:
+    saves = Saves(QUIET_S, 0.0, lambda _: True, wanted=range(10**6))
+    replace(saves, "model", 0.2)
+    for _ in range(2):
+        before = saves.state
+        put(saves, "model.new", 100)
+        saves.rename("model", "model.old")
+        saves.rename("model.new", "model")
+        saves.remove("model.old")
+        for step_s in (POLL_S, 0.2, POLL_S):
+            saves.advance(saves.now_s + step_s)
+    assert (save := saves.complete()) is not None
+    assert save.state == before

@@ -1,5 +1,7 @@
 """A site's handover, moves and resource requests while its containers change."""
 
+from types import SimpleNamespace
+
 import msgspec
 import pytest
 from msgspec.structs import replace
@@ -187,3 +189,13 @@ def test_stored_measurement_is_not_shown_for_the_container_that_replaces_a_lost_
     harness.call("on_job", job)
     harness.make_ready(job, attempt=2, node="n3")
     assert harness.controller.view(KEY, harness.now).statistics.memory_bytes == 0
+
+
+@pytest.mark.parametrize(("free_mib", "is_reduced"), [(150, True), (50, False), (900, False)])
+def test_busy_site_accepts_the_free_memory_if_that_is_most_of_its_request(free_mib: int, is_reduced: bool) -> None:
+    harness = SiteHarness()
+    capacity = replace(SPEC.request, memory_bytes=free_mib * MIB)
+    harness.controller._view.nodes = lambda: [SimpleNamespace(usable=True, free=capacity, largest=capacity)]
+    spec = replace(SPEC, request=replace(SPEC.request, memory_bytes=1024 * MIB))
+    job = harness.ensure(replace(site(always_on=True), spec=spec)).job
+    assert (harness.jobs[job].spec.request.memory_bytes == free_mib * MIB) == is_reduced

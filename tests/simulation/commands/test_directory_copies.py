@@ -537,3 +537,26 @@ def test_directory_keeps_its_mode_and_time_if_a_later_archive_replaces_one_of_it
         os.utime(shell.home / "data", (1000, 1000))
         status = (start(shell)[1] / "data").stat()
         assert (status.st_mode & 0o777, status.st_mtime) == (0o700, 1000)
+
+
+@with_shell
+def test_unknown_dependency_has_the_same_error_with_a_copy(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    plain, copied = (shell("submit", *option, "--dependency", "afterok:7001", "true") for option in ([], ["--sync"]))
+    assert plain.code
+    assert (copied.code, copied.err) == (plain.code, plain.err)
+
+
+@with_shell
+def test_rerun_keeps_the_uploads_of_a_job_whose_manifest_has_expired(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    assert sync.copy_again(shell.api(), "sha256:" + "0" * 64, pytest.fail) == {}
+
+
+@with_shell
+def test_copy_for_an_executor_leaves_no_results_to_wait_for(shell: Shell, monkeypatch) -> None:
+    shell.start_cluster([HostSpec()])
+    monkeypatch.setenv("XDG_CACHE_HOME", str(shell.home.parent / "cache"))
+    for body, awaited in (({}, 0), ({"argv": ["true"]}, 1)):
+        sync.with_directory(shell.api(), [body], shell.home, pytest.fail)
+        assert sum(sync.SyncCache(shell.home.resolve()).awaited.values()) == awaited

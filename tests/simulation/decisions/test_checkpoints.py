@@ -4,15 +4,18 @@ import os
 import random
 import shutil
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
 from node.agent.data_directory import DataDirectory
-from node.containers.allocations import artifact_watch
+from node.containers.allocations import artifact_watch, checkpoints, live_artifacts
+from node.containers.runtime.errors import ContainerError
 from node.containers.runtime.protocol import Exit
 from tests.simulation.cluster import HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
 from tests.simulation.edges.process import acting_as
+from tests.simulation.edges.runtime import SimulatedRuntime
 from tests.waiting import eventually
 
 INCOMPLETE = ("--accept-risk", "missing-results")
@@ -720,3 +723,101 @@ def test_equal_checkpoints_of_two_tasks_are_separate_archives(shell: Shell) -> N
         write(shell, run, model=1)
     shell.advance(30)
     assert len(archives(shell)) == 2
+
+
+@with_shell
+def test_rewritten_file_with_an_old_time_is_a_new_save(shell: Shell) -> None:
+    job, runs = start(shell, "--resume", "--retries", 2, hosts=1)
+    for step in (1, 2):
+        write(shell, runs[0], model=step)
+        os.utime(directory(shell, runs[0]) / "model", (0, 0))
+        shell.advance(8)
+        exit_with(shell, runs[0], exit_code=1)
+        runs = running(shell, job, after=runs)
+    assert files(shell, runs[0]) == {"model": "2"}
+
+
+@with_shell
+def test_write_after_the_stop_signal_does_not_count_if_the_clock_is_set_back(shell: Shell) -> None:
+    shell.start_cluster([HostSpec()])
+    job = shell.submit(*EVERY, "--artifact", "*", "--stop-grace", "30s", "--", "stubborn")
+    (run,) = running(shell, job)
+    for _ in range(2):
+        write(shell, run, model="whole")
+        shell.advance(30)
+    shell.ok("job", "requeue", job)
+    shell.advance(1)
+    shell.cluster.hosts[run.host].clock_error_s = -5
+    write(shell, run, model="cut")
+    assert files(shell, running(shell, job, after=[run])[0]) == {"model": "whole"}
+
+
+@with_shell
+def test_checkpoints_continue_after_a_time_limit_that_was_raised(shell: Shell) -> None:
+    job, (run,) = start(shell, *EVERY, "--time", "30s", "--stop-grace", "1s", hosts=1)
+    shell.ok("job", "update", job, "--time", "1h")
+    shell.advance(40)
+    write(shell, run, model=1)
+    shell.advance(30)
+    assert "checkpoint" in shell.task(job)
+
+
+@with_shell
+def test_task_that_receives_too_many_artifacts_runs_and_names_the_problem(shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(live_artifacts, "ENTRIES_MAX", 1)
+    shell.start_cluster([HostSpec()])
+    for name in "ab":
+        (shell.home / name).touch()
+    job = shell.submit(*EVERY, "--artifact", "*", "--upload", "a", "--upload", "b", "--", "work")
+    shell.advance(10)
+    assert "more than 1 files" in shell.task(job)["checkpoint_problem"]
+
+
+@with_shell
+def test_error_of_the_runtime_is_the_tasks_result_and_no_internal_error(shell: Shell, monkeypatch) -> None:
+    async def fail(*_: object) -> None:
+        raise ContainerError("its supervisor is gone")
+
+    monkeypatch.setattr(SimulatedRuntime, "wait", fail)
+    shell.start_cluster([HostSpec()])
+    job = shell.submit(*EVERY, "--artifact", "*", "--", "work")
+    shell.advance(5)
+    assert "its supervisor is gone" in shell.ok("job", "show", job).out
+
+
+@with_shell
+def test_checkpoint_that_does_not_fit_is_tried_only_once_in_each_interval(shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(checkpoints, "pack_labelled", pack := Mock(wraps=checkpoints.pack_labelled))
+    job, (run,) = start(shell, *EVERY, hosts=1, config={"files": {"quota_bytes": 100}})
+    write(shell, run, model=1)
+    shell.advance(60)
+    assert "checkpoint" not in shell.task(job)
+    assert pack.call_count in (2, 3, 4)
+
+
+@with_shell
+def test_save_whose_files_were_overwritten_is_read_only_once(shell: Shell, monkeypatch) -> None:
+    monkeypatch.setattr(live_artifacts, "PINS_MAX", 0)  # The agent would copy such small files.
+    shell.start_cluster([HostSpec()])
+    job = shell.submit("--artifact", "*.pt", "--checkpoint-every", "60s", "--", "work")
+    (run,) = running(shell, job)
+    write(shell, run, model_pt=1, optimizer_pt=1)
+    eventually("a checkpoint is stored", lambda: shell.advance(1) or "checkpoint" in shell.task(job))
+    monkeypatch.setattr(checkpoints, "pack_labelled", pack := Mock(wraps=checkpoints.pack_labelled))
+    write(shell, run, model_pt=2, optimizer_pt=2)
+    shell.advance(10)
+    write(shell, run, model_pt=33)
+    with (directory(shell, run) / "staged").open("w"):
+        shell.advance(70)
+    assert pack.call_count == 1
+
+
+@with_shell
+def test_rank_with_a_small_shard_keeps_it_if_the_gang_fails_during_its_second_save(shell: Shell) -> None:
+    job, runs = start(shell, *EVERY, "--nodes", 2, "--retries", 1, tasks=2)
+    for rank, run in enumerate(runs):
+        write(shell, run, shard=f"{rank}:1")
+    shell.advance(30)
+    write(shell, runs[0], shard="0:2")
+    exit_with(shell, runs[0], exit_code=1)
+    assert [files(shell, run)["shard"] for run in running(shell, job, 2, after=runs)] == ["0:1", "1:1"]

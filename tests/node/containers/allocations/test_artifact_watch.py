@@ -65,3 +65,18 @@ def test_file_that_stays_open_across_saves_is_no_log_if_it_may_be_a_database(tmp
             (tmp_path / "model").write_text(str(second))
         watch.poll([os.getpid()])
     assert ("file" in saves.logs) == is_log
+
+
+def test_file_that_grows_during_a_poll_is_no_small_write(tmp_path, monkeypatch):
+    def grow_after_sample(name):
+        growth = sample(name)
+        (tmp_path / name).write_bytes(bytes(1 << 20))
+        return growth
+
+    saves = Saves(5, 0.0, lambda _: True)
+    with closing(ArtifactWatch(tmp_path, ["*"], (), saves)) as watch, (tmp_path / "shard").open("wb", 0) as file:
+        sample = watch._growth
+        monkeypatch.setattr(watch, "_growth", grow_after_sample)
+        file.write(b"header")
+        watch.poll([])
+    assert (saves.has_written, saves.current().is_minor) == (True, False)

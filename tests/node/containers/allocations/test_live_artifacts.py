@@ -1,6 +1,8 @@
 """Reading the artifacts of a running task."""
 
+import fcntl
 import os
+import signal
 
 import pytest
 
@@ -83,3 +85,20 @@ def test_pinned_file_outlives_its_replacement_unless_it_is_large_and_overwritten
     else:
         with pytest.raises(ArchiveError, match="out/model changed"):
             b"".join(pack_labelled(snapshot.entries(), "label"))
+
+
+def test_task_that_opens_a_file_during_a_scan_does_not_terminate_the_agent(work, monkeypatch):
+    def open_during_lease(descriptor, command, argument, control=fcntl.fcntl):
+        control(descriptor, command, argument)
+        if command == fcntl.F_SETLEASE:
+            with pytest.raises(BlockingIOError):
+                os.open(work / "out/model", os.O_WRONLY | os.O_NONBLOCK)
+
+    received = []
+    monkeypatch.setattr(fcntl, "fcntl", open_during_lease)
+    handler = signal.signal(signal.SIGIO, lambda number, _: received.append(number))
+    try:
+        assert "out/model" in scan(work, ["out"], "/run/work")
+    finally:
+        signal.signal(signal.SIGIO, handler)
+    assert not received
