@@ -406,7 +406,12 @@ class Executor(concurrent.futures.Executor):
         wait = wait and not self._is_in_callback()
         self._shut_down(wait=wait, cancel_futures=cancel_futures)
         if wait and not cancel_futures and sys.exc_info()[1] is None:
-            self._jobs.unread.raise_discarded()
+            self._raise_discarded()
+
+    def _raise_discarded(self) -> None:
+        for variant in self._variants.values():
+            variant._raise_discarded()
+        self._jobs.unread.raise_discarded()
 
     def _shut_down(self, *, wait: bool, cancel_futures: bool) -> None:
         with self._lock:
@@ -427,7 +432,7 @@ class Executor(concurrent.futures.Executor):
             if wait:
                 self._wait_for(unfinished)
                 for variant in self._variants.values():
-                    variant.shutdown()
+                    variant._shut_down(wait=True, cancel_futures=False)
             if self._fetch_results:
                 self._jobs.watcher.sources.download_all(wait=wait)
             if self._warm is not None:

@@ -308,3 +308,15 @@ def test_finished_transfer_succeeds_although_its_session_cannot_be_removed(shell
     with WorkerFiles(cluster, job, 1).reader("value") as session:
         shell.cluster.hosts["n1"].crash()
     assert session
+
+
+@with_shell
+def test_discarded_error_of_a_variant_is_raised_after_all_have_shut_down(shell: Shell, program: Program) -> None:
+    pool = program.executor(shell)
+    first, second = pool.with_options(cpu=1), pool.with_options(cpu=2)
+    program.executors += [first, second]
+    first._jobs.unread.add(Program(), FileNotFoundError("data.csv"))
+    with pytest.raises(FileNotFoundError, match=r"data\.csv"):
+        pool.shutdown()
+    with pytest.raises(RuntimeError, match="after shutdown"):
+        second.submit(abs, -1)
