@@ -168,7 +168,9 @@ class Capture:
         since_unix_s = time.time() - 1
         async with open_view(path, self._volumes.directory / VIEWS, since_unix_s, self._threshold_bytes) as view:
             with self._volumes.locked(entry.owner, entry.name, ACTIVITY, exclusive=False):
-                await run_program(["sync", "--file-system", str(path)], {})
+                code, _, errors = await run_program(["sync", "--file-system", str(path)], {})
+                if code:  # A write to a mapped page that is still dirty would not change the file's times.
+                    raise Conflict(f"its file system cannot be synced: {summarize(errors)}. Check the node's disk")
                 await view.scan()
                 live = await restic.store(path, parent, is_live=True)
             try:

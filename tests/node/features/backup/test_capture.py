@@ -15,6 +15,7 @@ from types import SimpleNamespace
 import pytest
 import trio
 
+from node.base.errors import Conflict
 from node.features.backup.volumes import capture, link_targets, view_worker
 from node.features.backup.volumes.restic import TOP, Restic
 from node.features.backup.volumes.view import VIEWS
@@ -210,6 +211,14 @@ async def test_write_to_a_dirty_mapped_page_reaches_this_backup_and_the_next(vol
     volume.around_live_pass = volume.around_pause = lambda: None
     await volume.assert_restores(await volume.back_up(first.live))
     assert volume.passes == ["live", "view", "live"]
+
+
+async def test_backup_fails_if_the_file_system_cannot_be_synced(volume, monkeypatch):
+    run_program = capture.run_program
+    monkeypatch.setattr(capture, "run_program", lambda words, env: run_program([*words, f"{volume.path}/absent"], env))
+    with pytest.raises(Conflict, match=r"cannot be synced: .*absent"):
+        await volume.back_up()
+    assert not volume.passes
 
 
 async def test_restic_reads_the_frozen_volume_if_it_has_read_a_placeholder(volume, monkeypatch):
