@@ -141,7 +141,8 @@ class Image:
     def _add_downloads(self) -> None:
         self._in_root(LOCAL_REPOSITORY)
         # A checkout's environment links to the Python that tools/fresh-debian has copied.
-        run("cp", "--archive", "--parents", Path(sys.base_prefix).resolve(), self.root)
+        python = Path(sys.base_prefix).resolve()
+        shutil.copytree(python, self.root / python.relative_to("/"), symlinks=True, dirs_exist_ok=True)
         unused = (f"--dpkgopt=path-exclude=/usr/share/{name}/*" for name in ("doc", "info", "locale", "man"))
         self._bootstrap(self.root / SYSTEM_IMAGE[1:], "--variant=essential", "--include=systemd-sysv", *unused)
 
