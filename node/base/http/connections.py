@@ -73,7 +73,8 @@ class ServerConnections:
         active connections. Yields the nursery of the accept loops, whose tasks stop before the connections do.
         """
         async with trio.open_nursery() as nursery:
-            serving: trio.Nursery = await nursery.start(_shielded_nursery)
+            with trio.CancelScope(shield=True):  # A cancelled `start` would wait for the shielded task forever.
+                serving: trio.Nursery = await nursery.start(_shielded_nursery)
             try:
                 async with trio.open_nursery() as accepting:
                     for listener, slots in listeners:
