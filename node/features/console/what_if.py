@@ -12,7 +12,7 @@ from node.api.framework.routes import MISSING, route
 from node.api.schema.what_if_documents import WhatIfBody, WhatIfDocument, WhatIfInput, WhatIfOutput
 from node.base.errors import CallerError, NodeError
 from node.driver.start_forecasts import CONCURRENT_CALLS
-from node.features.console.what_if_runs import USE_COMMAND, WhatIfRuns
+from node.features.console.what_if_runs import USE_COMMAND, WhatIfRuns, simulate
 from node.peers.fan_out import fan_out
 
 
@@ -29,7 +29,7 @@ async def forecast_change(context: RequestContext, body: WhatIfBody, *, runs: Wh
         pages = await fan_out(homes, partial(_snapshot_pages, context, trio.Semaphore(CONCURRENT_CALLS)))
         request = WhatIfInput(body, nodes, pages.values, stop_s - trio.current_time())
         try:
-            output = msgspec.msgpack.decode(await runs.simulate(msgspec.msgpack.encode(request)), type=WhatIfOutput)
+            output = msgspec.msgpack.decode(await simulate(msgspec.msgpack.encode(request)), type=WhatIfOutput)
         except OSError as error:
             raise NodeError(f"The forecast failed: {error}. {USE_COMMAND}") from None
     if output.result is None:

@@ -35,10 +35,11 @@ class WhatIfRuns:
         if scope.cancelled_caught:
             raise TooLarge(f"The forecast did not finish within {TIME_LIMIT_S:.0f} s. {USE_COMMAND}")
 
-    async def simulate(self, request: bytes) -> bytes:
-        """Return the child's output. Raises OSError."""
-        child = await run_process(PROGRAM, stdin=request)
-        if child.returncode:
-            last_line = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
-            raise OSError(f"its process exited with code {child.returncode} ({last_line or 'no message'})")
-        return child.stdout
+
+async def simulate(request: bytes) -> bytes:
+    """Return the child's output. Raises OSError."""
+    child = await run_process(PROGRAM, stdin=request)
+    if child.returncode:
+        last_line = child.stderr.decode(errors="replace").strip().rpartition("\n")[2]
+        raise OSError(f"its process exited with code {child.returncode} ({last_line or 'no message'})")
+    return child.stdout

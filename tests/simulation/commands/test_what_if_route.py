@@ -5,37 +5,14 @@ A child process cannot run in virtual time, so its code runs in the agent. `test
 
 from typing import Any
 
-import msgspec
 import pytest
 import trio
 
-from fofoca_cli import what_if_child
-from node.api.schema.what_if_documents import WhatIfInput
-from node.features.console import what_if_runs
-from node.features.console.what_if_runs import TIME_LIMIT_S, WhatIfRuns
 from scheduler import snapshot
 from tests.simulation.cluster import IMAGE, HostSpec
 from tests.simulation.commands.shell import Shell, with_shell
+from tests.simulation.edges import what_if as child
 from tests.simulation.edges.power import CONFIG
-
-
-class Child:
-    delay_s = 0.0
-    time_limit_s = 60.0
-
-    async def simulate(self, encoded: bytes) -> bytes:
-        await trio.sleep(self.delay_s)
-        request = msgspec.msgpack.decode(encoded, type=WhatIfInput)
-        assert 0 < request.time_limit_s <= TIME_LIMIT_S - what_if_runs.REPORT_S
-        request = msgspec.structs.replace(request, time_limit_s=self.time_limit_s)
-        return msgspec.msgpack.encode(what_if_child.respond(request))
-
-
-@pytest.fixture
-def child(monkeypatch: pytest.MonkeyPatch) -> Child:
-    child = Child()
-    monkeypatch.setattr(WhatIfRuns, "simulate", child.simulate)
-    return child
 
 
 def post(shell: Shell, **changes: object) -> Any:
@@ -50,7 +27,7 @@ def start_with_backlog(shell: Shell) -> None:
 
 
 @with_shell
-def test_forecast_agrees_with_the_command(shell: Shell, child: Child, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_forecast_agrees_with_the_command(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(snapshot, "JOBS_PER_PAGE_MAX", 2)
     start_with_backlog(shell)
     for changes, options in (
@@ -75,7 +52,7 @@ def test_forecast_agrees_with_the_command(shell: Shell, child: Child, monkeypatc
 
 @pytest.mark.slow
 @with_shell
-def test_forecast_counts_sleeping_hosts_and_names_silent_ones(shell: Shell, child: Child) -> None:
+def test_forecast_counts_sleeping_hosts_and_names_silent_ones(shell: Shell) -> None:
     shell.start_cluster([HostSpec(config=CONFIG)] * 4, ha=True)
     shell.ok("settings", "set", "power/default", "enabled=true", "idle=20s", "stop_timeout=5s")
     shell.advance(90)
@@ -88,7 +65,7 @@ def test_forecast_counts_sleeping_hosts_and_names_silent_ones(shell: Shell, chil
 
 
 @with_shell
-def test_bad_input_is_refused(shell: Shell, child: Child) -> None:
+def test_bad_input_is_refused(shell: Shell) -> None:
     shell.start_cluster([HostSpec()])
     for changes, text in (
         ({"add": {"n9": 1}}, "Use one of n1."),
@@ -103,7 +80,7 @@ def test_bad_input_is_refused(shell: Shell, child: Child) -> None:
 
 
 @with_shell
-def test_one_forecast_runs_at_a_time_and_has_a_time_limit(shell: Shell, child: Child) -> None:
+def test_one_forecast_runs_at_a_time_and_has_a_time_limit(shell: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     start_with_backlog(shell)
     responses = []
 
@@ -116,18 +93,19 @@ def test_one_forecast_runs_at_a_time_and_has_a_time_limit(shell: Shell, child: C
             nursery.start_soon(send, 0)
             nursery.start_soon(send, 5)
 
-    child.delay_s = 1000
+    monkeypatch.setattr(child, "DELAY_S", 1000)
     shell.call(send_two)
     assert [response.status_code for response in responses] == [503, 413]
     assert "is computing a forecast for" in responses[0].text
     assert "`fofoca sim what-if`" in responses[1].text
-    child.delay_s = child.time_limit_s = 0
+    monkeypatch.setattr(child, "DELAY_S", 0)
+    monkeypatch.setattr(child, "CHILD_LIMIT_S", 0)
     partial = post(shell).json()
     assert (partial["complete"], {job["then"] for job in partial["jobs"]}) == (False, {"not yet"})
 
 
 @with_shell
-def test_headline_sets_apart_the_jobs_that_start_in_neither_forecast(shell: Shell, child: Child) -> None:
+def test_headline_sets_apart_the_jobs_that_start_in_neither_forecast(shell: Shell) -> None:
     start_with_backlog(shell)
     job = shell.submit("--image", IMAGE, "--constraint", "rack=none", "--", "serve")
     shell.advance(10)
@@ -139,7 +117,7 @@ def test_headline_sets_apart_the_jobs_that_start_in_neither_forecast(shell: Shel
 
 
 @with_shell
-def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell, child: Child) -> None:
+def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell) -> None:
     shell.start_cluster([HostSpec()] * 2)
     shell.wait_for_task(shell.submit("--image", IMAGE, "--constraint", "node=n2", "--", "serve"), "running")
     assert "n2" not in str(post(shell).json()["assumed"])
@@ -150,7 +128,7 @@ def test_forecast_says_that_it_requeues_the_tasks_of_a_silent_node(shell: Shell,
 
 @pytest.mark.parametrize("ha", [False, True])
 @with_shell
-def test_forecast_works_while_a_host_is_failed(shell: Shell, child: Child, ha: bool) -> None:
+def test_forecast_works_while_a_host_is_failed(shell: Shell, ha: bool) -> None:
     shell.start_cluster([HostSpec(cpus=2)] * 3, ha=ha)
     small = ("--image", IMAGE, "--cpu", "100m")
     shell.ok("service", "deploy", "db", *small, "--volume", "data:/data", "--constraint", "node=n2", "--", "serve")

@@ -17,7 +17,7 @@ import trio
 
 from node.base.version import RELEASE
 from node.host.agent_limits import AgentLimits
-from tests.simulation.edges import etcd, etcd_server, firewall, programs, runtime
+from tests.simulation.edges import etcd, etcd_server, firewall, programs, runtime, what_if
 from tests.simulation.edges.clock import Clock
 from tests.simulation.edges.disk import Database
 from tests.simulation.edges.network import FIRST_DESCRIPTOR, Network
@@ -160,6 +160,7 @@ STORAGE = {
 HOST = {
     "platform:release": returning("6.12.0"),
     "shutil:which": lambda name, **_: f"/usr/bin/{name}" if name in ("etcd", "tc", "unshare", "nsenter") else None,
+    "node.features.console.what_if_runs:simulate": what_if.simulate,
     "node.host.addresses:host_addresses": lambda: [current_host().address],
     "node.host.boot:boot_id": lambda: f"boot-{current_host().boot_count}",
     "node.host.agent_limits:read_agent_limits": returning(AgentLimits(None, None, "v2")),
