@@ -47,8 +47,8 @@ def test_follower_gets_each_event_once_when_its_agent_is_killed(agents: Agents, 
         try:
             eventually("it is followed", lambda: have_finished(*jobs))
             agents["n1"].kill()
-            jobs.append(agents["n2"].submit(argv=["true"]))
             eventually("its loss is seen", lambda: agents["n2"].node("n1")["state"] == "down")
+            jobs.append(agents["n2"].submit(argv=["true"]))
             agents["n1"].start()
             agents.round_up()
             agents["n2"].wait(jobs[1])

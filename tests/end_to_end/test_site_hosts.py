@@ -198,7 +198,7 @@ def test_small_uploaded_files_do_not_raise_the_disk_limit(node):
 
 def test_nodes_disk_limit_covers_the_work_directory_beside_a_root_volume(node):
     config = Path(f"/run/fofoca-lab-{node.lab.lab}/n1.toml")
-    config.write_text(config.read_text().replace("[files]\n", '[files]\nroot_bytes = "16M"\n'))
+    config.write_text(config.read_text() + '\n[files]\nroot_bytes = "16M"\n')
     node.lab.ok("lab", "kill", "n1")
     node.lab.ok("lab", "start", "n1")
     write = "head -c 20000000 /dev/zero 2>/dev/null"

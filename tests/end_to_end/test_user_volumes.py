@@ -57,6 +57,10 @@ def volumes(cli: CommandLine) -> dict[str, str]:
     return {volume["name"]: volume["node"] for volume in cli.ok("volume", "ls", "--json").json}
 
 
+def is_missing(cli: CommandLine, name: str) -> bool:
+    return any(volume["name"] == name and volume.get("missing") for volume in cli.ok("volume", "ls", "--json").json)
+
+
 def transfer(cli: CommandLine, *words: str, data: bytes = b"") -> subprocess.CompletedProcess[bytes]:
     command = [FOFOCA, "volume", *words]
     return subprocess.run(command, env=cli.full_environment(), input=data, capture_output=True, check=False)
@@ -498,7 +502,7 @@ def test_service_waits_for_its_missing_volume_until_it_is_removed(lab: CommandLi
     eventually("the service reports it", lambda: missing in lab("service", "show", "db").out)
     (instance,) = lab.ok("service", "show", "db", "--json").json["instances"]
     eventually("explain reports it", lambda: missing in lab.ok("explain", instance["job"]).out)
-    eventually("the node serves its volumes", lambda: f"missing on {node}" in lab.ok("volume", "ls").out)
+    eventually("the node serves its volumes", lambda: is_missing(lab, "rows"))
     for action in ("export", "import"):
         assert missing in lab("volume", action, "rows").err
     assert missing in lab.ok("submit", "--test-only", "--image", "busybox", "--volume", "rows:/d", "--", "true").out

@@ -521,7 +521,7 @@ srun -Q -N1 -n1 tail /dev/zero
 grep -c event errors
 """,
     )
-    assert out.split()[:2] == ["120000", "0"]
+    assert [line for line in out.splitlines() if not line.startswith("slurmstepd:")] == ["120000", "0"]
     assert ana.shell(f"sacct -nP -j {job} -o state").out.split()[3:] == [*["CANCELLED"] * 3, "OUT_OF_MEMORY"]
 
 
