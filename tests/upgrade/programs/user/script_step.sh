@@ -5,7 +5,7 @@ printf '[jobs.step]\ncommand = ["./job.sh"]\n' >flow.toml
 fofoca submit --wait --file flow.toml >&2
 echo "step: $?"
 cat nodes
-fofoca submit --wait --nodes 2 --cpu 0.25 -- srun true >&2 || echo "gang: $?"
+fofoca submit --wait --nodes 2 --cpu 0.25 -- srun true 2>&1 | grep -o "its own step" || true
 
 # Files differ: The script records its number of nodes.
 # Changed in 0.11: A step ignored its script's directives, and each task of a gang started its own srun step.
@@ -13,4 +13,4 @@ fofoca submit --wait --nodes 2 --cpu 0.25 -- srun true >&2 || echo "gang: $?"
 # = step: 0
 # - 1
 # + 2
-# + gang: 1
+# + its own step
