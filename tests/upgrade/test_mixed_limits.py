@@ -77,6 +77,7 @@ def test_commands_of_both_releases_work_with_agents_of_both(agents, released_cod
     old_command = CommandLine("", {"FOFOCA_TOKEN": old.token, **released.environment(released_code)})
     new_command = CommandLine("", {"FOFOCA_TOKEN": new.token})
     old_command.ok("settings", "set", "policy/default", "resize=operators", "--node-api", old.url)
+    old_command.ok("settings", "set", "partition/main", "default=true", "--node-api", old.url)
     exported = tmp_path / "settings.json"
     exported.write_text(old_command.ok("settings", "show", "--json", "--node-api", old.url).out)
     stop(new)

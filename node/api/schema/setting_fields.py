@@ -66,8 +66,10 @@ def document(name: str, value: Setting) -> dict[str, Any]:
     fields = fields_of(value)
     if isinstance(value, settings.Policy):
         fields["nesting"] = value.nesting or settings.Allowed.OPERATORS  # The API documents a string.
-        if value.strict is None:
-            del fields["strict"]  # `slurm import` of release 0.10 refuses a field that it does not know.
+    # `slurm import` of the previous release refuses a setting with a field that it does not know.
+    newer = {field for owner, field in settings.FIELD_VERSIONS if owner is type(value)}
+    for field in newer - settings.gated_fields(value).keys():
+        del fields[field]
     return {"kind": kind, "name": short_name, **fields}
 
 
