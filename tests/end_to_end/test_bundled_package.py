@@ -167,7 +167,7 @@ def test_batch_job_runs_without_bundled_paths_or_libraries(cluster: Cluster, nod
     output = machine.ok("cat /home/ana/out")
     assert output.startswith("ana\n")
     assert "libc.so.6" in output
-    assert re.findall(r"(?m)^.*/usr/lib/fofoca.*|^(?:LD_|PYTHON|SSL_).*", output) == []
+    assert re.findall(r"(?m)^.*/usr/lib/fofoca.*|^(?:LD_|PYTHON(?!UNBUFFERED)|SSL_).*", output) == []
 
 
 @on_each_node

@@ -37,6 +37,7 @@ gossip.port = 7999
 api.port = 8999
 runtime.kind = "process"
 END
+cd /
 setsid /usr/lib/fofoca/bin/python3 -m node.cli agent --config /tmp/own.toml >/tmp/own.log 2>&1 </dev/null &
 echo $!
 """
