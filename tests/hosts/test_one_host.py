@@ -404,7 +404,8 @@ def test_purge_leaves_nothing_behind(host: Host) -> None:
     host.run("fofoca container rm --force box")
     host.run("cd /usr/local/bin && find . -lname fofoca-slurm -delete && rm fofoca-slurm")  # The operator added them.
     type_from_guide(host, "apt purge fofoca")
-    host.run("cd /var/lib && rm -r fofoca/snapshots && rmdir fofoca")  # The purge keeps the backups.
+    # The purge keeps the snapshots. There is one only if an agent has run for two minutes of the host's slow clock.
+    host.run("cd /var/lib && if [ -e fofoca ]; then rm -r fofoca/snapshots && rmdir fofoca; fi")
     assert changes(host, installed=False) == []
     assert host.run("find /etc /run /tmp /usr /var -xdev -iname '*fofoca*' -prune") == ""
     assert host.attempt("ps -eo args | grep -E '[f]ofoca|^httpd|[e]tcd '").stdout == ""
