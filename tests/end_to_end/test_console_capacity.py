@@ -97,7 +97,8 @@ def test_capacity_shows_ratios_waits_and_unused_requests(browser: Browser) -> No
     assert 1 < float(gpus["requested"]) < 2
     assert cells(browser, "[data-key='for cpu']")["jobs"] == cells(browser, "[data-key='for hold']")["jobs"] == "1"
     assert cells(browser, "[data-key='for cpu']")["waiting for"] == "CPU"
-    assert " of 3 (" in cells(browser, "[aria-label='Unused requests'] tbody tr")["CPU cores used"]
+    unused = "[aria-label='Unused requests'] tbody tr"
+    eventually("all tasks are measured", lambda: " of 3 (" in cells(browser, unused)["CPU cores used"])
     browser.click("[data-key='for cpu'] a")
     browser.until_text("1 job waiting")
     look(browser, "waiting")
