@@ -62,10 +62,10 @@ def as_before() -> Iterator[None]:
 
 def test_objects_that_survive_collection_are_frozen() -> None:
     garbage_collection.tune_garbage_collector()
-    settled = gc.get_freeze_count()
     retained = [[number] for number in range(10_000)]
     gc.collect()
-    assert gc.get_freeze_count() >= settled + len(retained)
+    unfrozen = {id(tracked) for tracked in gc.get_objects()}
+    assert unfrozen.isdisjoint(map(id, retained))
 
 
 def test_full_collection_frees_frozen_cycle() -> None:
