@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 
 import trio
 
+from node.base.draining import open_draining_nursery
 from node.base.logs import Log
 
 ACCEPT_PAUSE_S = 0.1
@@ -72,9 +73,7 @@ class ServerConnections:
         Each listener's semaphore limits its number of open connections. `on_shutdown` is called before the wait for
         active connections. Yields the nursery of the accept loops, whose tasks stop before the connections do.
         """
-        async with trio.open_nursery() as nursery:
-            with trio.CancelScope(shield=True):  # A cancelled `start` would wait for the shielded task forever.
-                serving: trio.Nursery = await nursery.start(_shielded_nursery)
+        async with open_draining_nursery(drain_s=0) as serving:
             try:
                 async with trio.open_nursery() as accepting:
                     for listener, slots in listeners:
@@ -124,14 +123,6 @@ class ServerConnections:
             while self._open:
                 self._connection_closed = trio.Event()
                 await self._connection_closed.wait()
-
-
-async def _shielded_nursery(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-    """Run a nursery whose tasks survive the server's cancellation, until the nursery's own scope is cancelled."""
-    async with trio.open_nursery() as nursery:
-        nursery.cancel_scope.shield = True
-        task_status.started(nursery)
-        await trio.sleep_forever()
 
 
 async def connect_to_ip(address: str, port: int) -> trio.SocketStream:

@@ -20,6 +20,7 @@ from ipaddress import ip_address
 import trio
 
 from cluster.address_book import TaskAddresses
+from node.base.draining import open_draining_nursery
 from node.network.dns import messages
 from node.network.dns.fair_slots import FairSlots
 from node.network.dns.forwarder import PORT, Forwarder, receive_message, send_message
@@ -73,25 +74,10 @@ class DnsServer(ABC):
 
         The next server on these sockets receives only the queries that this one has not read.
         """
-        stopped = trio.Event()
-
-        async def shield_queries(task_status: trio.TaskStatus[trio.Nursery]) -> None:
-            async with trio.open_nursery() as shielded:
-                shielded.cancel_scope.shield = True
-                task_status.started(shielded)
-                await stopped.wait()
-                shielded.cancel_scope.deadline = trio.current_time() + DRAIN_S
-
-        async with trio.open_nursery() as nursery:
-            with trio.CancelScope(shield=True):  # A cancelled `start` would wait for the shielded task forever.
-                queries = await nursery.start(shield_queries)
-            try:
-                async with trio.open_nursery() as listeners:
-                    self.serve(sockets, listeners, queries)
-                    yield
-                    listeners.cancel_scope.cancel()
-            finally:
-                stopped.set()
+        async with open_draining_nursery(DRAIN_S) as queries, trio.open_nursery() as listeners:
+            self.serve(sockets, listeners, queries)
+            yield
+            listeners.cancel_scope.cancel()
 
     def serve(self, sockets: Iterable[socket.socket], listeners: trio.Nursery, queries: trio.Nursery) -> None:
         """Receive queries in the nursery `listeners`, and process them in `queries`. The caller closes the sockets."""
