@@ -19,11 +19,10 @@ from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents, ApiResponse
 from fofoca_cli.support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.log_streams import split_offset
 
 CHUNK_BYTES = 1 << 20
 SHORT_BYTES = 64 << 10
-STDOUT_OFFSETS = 1 << 48
-"""The modulus that extracts the offset of stdout from that of both streams."""
 WRITE_BYTES = 4096
 """Small writes reveal the progress of a slow reader."""
 FOLLOW_WAIT_S = 10.0
@@ -77,7 +76,7 @@ def copy_if_short(stdout: Stream, stderr: Stream) -> bool:
     is_whole = int(headers["x-size"]) == len(body) < SHORT_BYTES and "x-gaps" not in headers
     if not is_whole or headers["x-attempt"] != headers["x-newest-attempt"]:
         return False
-    boundary = int(headers["x-next-offset"]) % STDOUT_OFFSETS
+    boundary = split_offset("both", headers["x-next-offset"])["stdout"]
     for stream, data in ((stdout, body[:boundary]), (stderr, body[boundary:])):
         stream.offset, stream.ended, stream.last_response_at = len(data), True, time.monotonic()
         stream._print(data)

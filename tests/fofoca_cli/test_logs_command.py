@@ -11,8 +11,8 @@ import pytest
 
 from fofoca.transport.agents import ApiResponse
 from fofoca_cli import task_output, timed_output
-from node.api.tasks.log_transfer import join_offsets
 from node.base.errors import AgentUnreachable, ApiProblem
+from node.base.log_streams import join_offsets
 
 
 def piece(data: bytes, end: int, ended: bool) -> ApiResponse:

@@ -1,10 +1,7 @@
 """The call `log.read`, which transfers a container's output from its executing node to its home node.
 
-Each piece of output has a bounded size. Lost output is reported per stream, with the reason. Offsets are strings,
-because the combined offset for `both` streams can exceed 64 bits. Its low 48 bits are the stdout offset.
+Each piece of output has a bounded size. Lost output is reported per stream, with the reason.
 """
-
-from typing import Literal
 
 import msgspec
 import trio
@@ -13,20 +10,17 @@ from node.api.framework.request import WAIT_S_MAX
 from node.api.framework.routes import call
 from node.api.framework.services import Services
 from node.base.errors import Conflict
+from node.base.log_streams import STREAMS, Stream, Streams, join_offsets, split_offset
 from node.containers.allocations.task_logs.log_reading import LogReader
 from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
-from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
+from node.containers.runtime.protocol import LogChunk
 from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId
 
 PIECE_BYTES_MAX = 4 << 20
 POLL_S = 0.1
-OFFSET_BITS = 48
-OFFSET_MAX = (1 << 2 * OFFSET_BITS) - 1
 DROPPED = "the output exceeded the node's limit (runtime.log_bytes_max, and files.output_bytes for a batch task)"
 REFUSED = "the node could not write the output to its disk"
-
-Streams = Stream | Literal["both"]
 
 
 class LogGap(msgspec.Struct, frozen=True, array_like=True):
@@ -73,21 +67,6 @@ class ReadLog(msgspec.Struct, frozen=True, array_like=True):
 
 
 METHOD = Method("log.read", msgpack(ReadLog), msgpack(LogPiece))
-
-
-def split_offset(stream: Streams, offset: str) -> dict[Stream, int]:
-    """Split a combined offset into the offset of each stream."""
-    if stream != "both":
-        return {stream: int(offset)}
-    stderr_offset, stdout_offset = divmod(int(offset), 1 << OFFSET_BITS)
-    return {"stdout": stdout_offset, "stderr": stderr_offset}
-
-
-def join_offsets(offsets: dict[Stream, int]) -> str:
-    if len(offsets) == 1:
-        (offset,) = offsets.values()
-        return str(offset)
-    return str(offsets["stderr"] << OFFSET_BITS | offsets["stdout"])
 
 
 async def read(logs: LogReader, request: ReadLog) -> LogPiece:

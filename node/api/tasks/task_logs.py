@@ -21,21 +21,9 @@ from node.api.framework.request import RequestContext
 from node.api.framework.routes import BYTES, ResponseType, route
 from node.api.framework.services import Services
 from node.api.schema.syntax import TASK_INDEX_MAX
-from node.api.tasks.log_transfer import (
-    METHOD,
-    OFFSET_MAX,
-    PIECE_BYTES_MAX,
-    POLL_S,
-    REFUSED,
-    LogGap,
-    LogPiece,
-    ReadLog,
-    Streams,
-    join_offsets,
-    split_offset,
-)
+from node.api.tasks.log_transfer import METHOD, PIECE_BYTES_MAX, POLL_S, REFUSED, LogGap, LogPiece, ReadLog
 from node.base.errors import NotFound, PeerRefused, PeerUnreachable
-from node.containers.runtime.protocol import STREAMS
+from node.base.log_streams import OFFSET_MAX, STREAMS, Streams, join_offsets, split_offset
 from scheduler.model.spec.queueing import UNIX_MAX_S
 from scheduler.model.task import ATTEMPT_HISTORY_MAX, CONTINUED_ATTEMPTS_MAX, AllocationId, Result
 from scheduler.queries.views import TaskView

@@ -18,8 +18,8 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple, Protocol
 
+from node.base.log_streams import Stream
 from node.containers.runtime.logs import list_segments, read_log, times_path
-from node.containers.runtime.protocol import Stream
 from node.host.durable_file import closing_fd
 
 TIME_MARK = Struct("=qq")

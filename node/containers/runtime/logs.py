@@ -18,7 +18,8 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from node.containers.runtime.protocol import STREAMS, LogChunk, Stream
+from node.base.log_streams import STREAMS, Stream
+from node.containers.runtime.protocol import LogChunk
 
 SCANS_MAX = 100
 """The maximum number of directory scans while the tail keeps rotating."""

@@ -2,12 +2,10 @@
 
 from pathlib import Path
 
+from node.base.log_streams import Stream
 from node.containers.runtime import logs
 from node.containers.runtime.index import ContainerIndex
-from node.containers.runtime.protocol import (
-    LogChunk,
-    Stream,
-)
+from node.containers.runtime.protocol import LogChunk
 
 
 class ContainerOutput:

@@ -10,8 +10,6 @@ from typing import Literal, Protocol
 from node.containers.runtime.spec import ContainerSpec
 from node.host.swap import Swap
 
-Stream = Literal["stdout", "stderr"]
-STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 SignalTarget = Literal["all", "command", "steps", "steps_only"]
 SIGNAL_TARGETS: tuple[SignalTarget, ...] = ("all", "command", "steps")
 """The possible targets of a signal: all processes in the container, only its command, or the command's descendants.

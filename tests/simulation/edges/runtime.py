@@ -19,9 +19,10 @@ from typing import Any
 
 import trio
 
+from node.base.log_streams import Stream
 from node.containers.allocations.container_spec import allocation_of
 from node.containers.runtime.errors import NO_OTHER_USER, EnterError, StartError
-from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Stream, Usage
+from node.containers.runtime.protocol import Exit, RecoveredContainer, SignalTarget, Usage
 from node.containers.runtime.spec import ContainerSpec, Feature
 from node.host.swap import Swap
 from scheduler.model.resize import NO_LIMIT_BYTES

@@ -6,7 +6,8 @@ from collections.abc import Callable
 import msgspec
 
 from node.base import lab_hints
-from node.containers.runtime.protocol import LogChunk, Stream
+from node.base.log_streams import Stream
+from node.containers.runtime.protocol import LogChunk
 from scheduler.model.task import Result
 
 LINES_MAX = 5

@@ -13,11 +13,12 @@ import msgspec
 import trio
 
 from node.base import logs
+from node.base.log_streams import STREAMS, Stream
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime import log_times, steps
 from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.log_times import TimeMark
-from node.containers.runtime.protocol import STREAMS, LogChunk, Stream, Usage
+from node.containers.runtime.protocol import LogChunk, Usage
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import TaskSteps
 from scheduler.model.job import JobKind, JobSpec

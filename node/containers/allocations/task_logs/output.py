@@ -21,11 +21,12 @@ from typing import NamedTuple
 
 import msgspec
 
+from node.base.log_streams import STREAMS, Stream
 from node.containers.allocations.task_logs.batch_output import BatchOutput
 from node.containers.runtime import steps
 from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import read_log
-from node.containers.runtime.protocol import STREAMS, Exit, LogChunk, Stream
+from node.containers.runtime.protocol import Exit, LogChunk
 from node.containers.runtime.runtime import Runtime
 from node.containers.runtime.steps import JobStep
 from scheduler.model.formatting import format_size

@@ -10,11 +10,12 @@ import msgspec
 import pytest
 import trio
 
+from node.base.log_streams import Stream
 from node.containers.allocations.task_logs.last_lines import last_lines
 from node.containers.allocations.task_logs.log_reading import OTHER_READER_WAIT_S, OWNER_WAIT_S, LogReader
 from node.containers.allocations.task_logs.output import OutputStore
 from node.containers.runtime.logs import read_log
-from node.containers.runtime.protocol import LogChunk, Stream
+from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.job import JobKind, JobSpec
 from scheduler.model.task import AllocationId

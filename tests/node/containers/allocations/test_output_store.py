@@ -11,11 +11,12 @@ from typing import cast
 
 import pytest
 
+from node.base.log_streams import Stream
 from node.containers.allocations.task_logs.output import Claim, OutputStore
 from node.containers.runtime import steps
 from node.containers.runtime.errors import UnknownContainerError
 from node.containers.runtime.logs import link_logs, read_log
-from node.containers.runtime.protocol import LogChunk, Stream
+from node.containers.runtime.protocol import LogChunk
 from node.containers.runtime.runtime import Runtime
 from scheduler.model.task import AllocationId
 

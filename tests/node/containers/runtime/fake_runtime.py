@@ -23,6 +23,7 @@ from typing import get_args
 import trio
 from msgspec import structs
 
+from node.base.log_streams import Stream
 from node.containers.runtime.directives import signal_number
 from node.containers.runtime.errors import (
     EnterError,
@@ -40,7 +41,6 @@ from node.containers.runtime.protocol import (
     LogChunk,
     RecoveredContainer,
     SignalTarget,
-    Stream,
     TotalUsage,
     Usage,
 )
