@@ -19,9 +19,9 @@ COMMANDS = {
     "get cronjobs": "fofoca schedule ls", "get events": "fofoca events", "get pvc": "fofoca volume ls",
     "describe service": "fofoca service show", "describe deployment": "fofoca service show",
     "delete service": "fofoca service rm", "delete deployment": "fofoca service rm",
-    "delete cronjob": "fofoca schedule rm",
+    "delete cronjob": "fofoca schedule rm", "results": "fofoca job results",
 }  # fmt: skip
-"""Fofoca equivalents of those docker and kubectl commands that are not aliases, because their meaning differs."""
+"""Fofoca equivalents of likely guesses, and of the docker and kubectl commands that differ too much to be aliases."""
 OPTIONS = {
     "--mount": "--volume", "-l": "--job-label", "--label": "--job-label", "--schedule": "--every", "--cron": "--every",
     "--concurrency-policy": "--overlap", "--user": "--owner", "-u": "--owner",

@@ -70,7 +70,7 @@ def submit(
     """Submit a job to any node and print its ID. Everything after `--` is the command.
 
     Without --image, the command runs as you, in the current directory, with your environment and a node's software.
-    With an image and no command, the image's default command runs.
+    With an image and no command, the image's default command runs. `fofoca logs ID` prints the output.
 
     Without `--`, the first argument can be a batch script. The script runs as you, in your current directory, on the
     host file system of a node. Its #SBATCH directives apply, and its output goes to slurm-ID.out.
