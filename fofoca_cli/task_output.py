@@ -9,7 +9,7 @@ import json
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from math import inf
 
@@ -19,7 +19,7 @@ from fofoca.ranks import task_label
 from fofoca.transport.agents import Agents, ApiResponse
 from fofoca_cli.support.waiting import RETRY_S, UNAVAILABLE, is_retryable
 from node.base.errors import AgentUnreachable, ApiProblem
-from node.base.log_streams import split_offset
+from node.base.log_streams import LINE_BYTES_MAX, split_offset
 
 CHUNK_BYTES = 1 << 20
 SHORT_BYTES = 64 << 10
@@ -27,7 +27,6 @@ WRITE_BYTES = 4096
 """Small writes reveal the progress of a slow reader."""
 FOLLOW_WAIT_S = 10.0
 POLL_INTERVAL_S = 0.2
-PREFIX_LINE_BYTES_MAX = 64 * 1024
 KEEPALIVE_INTERVAL_S = 4.0
 """The interval between notifications about a slow reader. It is well below the time for which a command waits."""
 RESUME_TIMEOUT_S = 20.0
@@ -248,12 +247,15 @@ class Stream:
     def _label(self) -> bytes:
         return f"[{self.label or task_label(self.task)}] ".encode()
 
-    def _lines(self, data: bytes) -> Iterator[bytes]:
+    def _lines(self, data: bytes) -> list[bytes]:
         lines = (self._partial_line + data).splitlines(keepends=True)
         self._partial_line = b""
-        if lines and not lines[-1].endswith((b"\n", b"\r")) and len(lines[-1]) < PREFIX_LINE_BYTES_MAX:
-            self._partial_line = lines.pop()
-        yield from lines
+        if lines and not lines[-1].endswith((b"\n", b"\r")):
+            if len(lines[-1]) < LINE_BYTES_MAX:
+                self._partial_line = lines.pop()
+            else:
+                lines[-1] += b"\n"
+        return lines
 
     def write(self, data: bytes) -> None:
         if data:

@@ -10,6 +10,7 @@ import time
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from io import BytesIO
 from itertools import groupby
 from typing import NamedTuple
 
@@ -104,7 +105,7 @@ class TimedStream(Stream):
         return query
 
     def _print(self, data: bytes) -> None:
-        for line in self._lines(data):
+        for line in BytesIO(data):
             if match := TIME.match(line):
                 self._read.append(Line(match[1], self, line[match.end() :]))
             else:
@@ -125,7 +126,7 @@ class Printer:
     def _text(self, line: Line) -> bytes:
         label = f"[{line.stream.label}] ".encode() if line.stream.label else b""
         timestamp = line.time + b" " if self.timestamps and line.time else b""
-        return label + timestamp + line.text
+        return label + timestamp + label.join(line.text.splitlines(keepends=True))
 
 
 def print_existing(streams: Sequence[TimedStream], printer: Printer) -> None:

@@ -9,6 +9,8 @@ Stream = Literal["stdout", "stderr"]
 STREAMS: tuple[Stream, ...] = ("stdout", "stderr")
 Streams = Stream | Literal["both"]
 
+LINE_BYTES_MAX = 1 << 20
+"""Longer lines are split where each line gets a prefix."""
 OFFSET_BITS = 48
 OFFSET_MAX = (1 << 2 * OFFSET_BITS) - 1
 

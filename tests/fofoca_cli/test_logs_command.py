@@ -44,6 +44,15 @@ def test_lines_of_several_tasks_are_prefixed(fofoca: Callable[..., Any], agent: 
     assert fofoca("logs", "1").out == "[3] one\n[3] two\n[4] x\n"
 
 
+@pytest.mark.parametrize(("size", "between"), [(100_000, ""), (1 << 20, "\n[3] ")])
+def test_long_line_has_a_prefix_only_at_the_start_of_a_line(fofoca, agent, size: int, between: str) -> None:
+    agent.prepare("GET", "/v1/jobs/1", {"id": 1, "runs": [], "tasks": [{"index": 3}, {"index": 4}]})
+    responses = [piece(b"x" * size, size, False), piece(b"y", size + 1, True), piece(b"z" * size, size, True)]
+    agent.prepare("GET", "/v1/jobs/1/logs", *responses)
+    expected = f"[3] X{between}y\n[4] Z\n"
+    assert fofoca("logs", "1", "--stdout").out.replace("x" * size, "X").replace("z" * size, "Z") == expected
+
+
 def both_streams(stdout: bytes, stderr: bytes, other_headers: dict[str, str]) -> ApiResponse:
     offset = join_offsets({"stdout": len(stdout), "stderr": len(stderr)})
     headers = {"x-next-offset": offset, "x-size": str(len(stdout + stderr)), "x-attempt": "1", "x-newest-attempt": "1"}
@@ -234,6 +243,13 @@ def test_tail_covers_both_streams(fofoca: Callable[..., Any], one_task: Any) -> 
     assert (given["tail"], given["timestamps"]) == (2, 1)
     assert 3590 < time.time() - given["since"] < 3610
     assert "Use an age or a point in time" in fofoca("logs", "1", "--since", "soon").err
+
+
+@pytest.mark.parametrize("options", [(), ("--follow",)])
+def test_progress_bar_is_one_line_in_its_place(fofoca: Callable[..., Any], agent: Any, options) -> None:
+    agent.prepare("GET", "/v1/jobs/1", {"id": 1, "runs": [], "state": "succeeded", "tasks": [{"index": 0}]})
+    agent.prepare("GET", "/v1/jobs/1/logs", stamped("01.000Z a", "02.000Z 1%\r2%", ended=True), stamped(ended=True))
+    assert fofoca("logs", "1", "--tail", "2", *options).out == "a\n1%\r2%\n"
 
 
 def test_task_that_never_ran_prints_reason(fofoca: Callable[..., Any], agent: Any) -> None:

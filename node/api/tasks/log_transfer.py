@@ -10,9 +10,9 @@ from node.api.framework.request import WAIT_S_MAX
 from node.api.framework.routes import call
 from node.api.framework.services import Services
 from node.base.errors import Conflict
-from node.base.log_streams import STREAMS, Stream, Streams, join_offsets, split_offset
+from node.base.log_streams import LINE_BYTES_MAX, STREAMS, Stream, Streams, join_offsets, split_offset
 from node.containers.allocations.task_logs.log_reading import LogReader
-from node.containers.runtime.log_times import LINE_BYTES_MAX, add_timestamps
+from node.containers.runtime.log_times import add_timestamps
 from node.containers.runtime.protocol import LogChunk
 from node.peers.method import Method, msgpack
 from scheduler.model.task import AllocationId

@@ -18,15 +18,12 @@ from pathlib import Path
 from struct import Struct
 from typing import NamedTuple, Protocol
 
-from node.base.log_streams import Stream
+from node.base.log_streams import LINE_BYTES_MAX, Stream
 from node.containers.runtime.logs import list_segments, read_log, times_path
 from node.host.durable_file import closing_fd
 
 TIME_MARK = Struct("=qq")
 READ_BYTES = 1 << 16
-LINE_BYTES_MAX = 1 << 16
-"""Longer lines are split."""
-
 
 _offset = attrgetter("offset")
 _unix_ms = attrgetter("unix_ms")

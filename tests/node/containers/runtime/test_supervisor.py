@@ -415,3 +415,9 @@ def test_incomplete_line_is_withheld_unless_it_is_last() -> None:
     notes = [TimeMark(0, 1000), TimeMark(4, 61_000)]
     assert add_timestamps(b"one\ntwo", 0, notes, 1000, last=False) == (b"1970-01-01T00:00:01.000Z one\n", 4)
     assert add_timestamps(b"two", 4, notes, 1000, last=True) == (b"1970-01-01T00:01:01.000Z two\n", 3)
+
+
+@pytest.mark.parametrize(("size", "count"), [(1_000_000, 1), (1_100_000, 2)])
+def test_timestamps_split_only_lines_above_the_limit(size: int, count: int) -> None:
+    text, used = add_timestamps(b"x" * size + b"\n", 0, [], 4 << 20, last=False)
+    assert (text.count(b"\n"), text.count(b"x"), used) == (count, size, size + 1)
