@@ -9,11 +9,13 @@ The network namespace prevents Dask from using a public address to find its own.
 """
 
 import logging
+import operator
 import os
 import resource
 import sys
 import tempfile
 import time
+from functools import partial
 from importlib.util import find_spec
 
 import fofoca
@@ -78,8 +80,9 @@ def parsl_rate(calls):
         tempfile.TemporaryDirectory() as directory,
         parsl.load(parsl.Config([executor], run_dir=directory, initialize_logging=False, usage_tracking=0)),
     ):
-        app = parsl.python_app(increment)
-        return calls / seconds(lambda numbers: [future.result() for future in [app(n) for n in numbers]], calls)
+        # An app is sent with its code, which Parsl's dill 0.4.1 cannot serialize on Python 3.15.
+        submit = partial(executor.submit, operator.add, {}, 1)
+        return calls / seconds(lambda numbers: [future.result() for future in list(map(submit, numbers))], calls)
 
 
 PEERS = (("Dask", "distributed", dask_rate), ("Parsl", "parsl", parsl_rate))
