@@ -26,7 +26,8 @@ CHART = HERE.parent / "docs/reference/benchmarks.svg"
 THROUGHPUT = "queue/throughput.py --rounds 3 --kinds array,separate,reuse"
 SBATCH_LOOP = "queue/workflows.py --rounds 3"
 LATENCY = "queue/single.py --rounds 50"
-GOSSIP = "gossip/compare.py --agents 60 --rounds 3"
+GOSSIP = "gossip/compare.py --agents 60 --rounds 9"
+"""A crash is detected at the next probe, so single rounds differ by a factor of ten."""
 # The title, the keys of Fofoca's and the other system's figures, and the other system's name.
 RATES = (
     ("Short array tasks as plain processes", "fofoca, process", "hyperqueue", "HyperQueue"),
