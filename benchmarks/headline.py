@@ -2,7 +2,7 @@
 
     python benchmarks/headline.py [--hyperqueue PYTHON] [--chart FILE]
 
-`make bench` runs this script. It takes about 25 minutes on two cores, and needs root and an otherwise idle machine.
+`make bench` runs this script. It takes about 20 minutes on two cores, and needs root and an otherwise idle machine.
 A comparison is left out if the other system is not installed. The script then fails at the end, and does not replace
 the manual's chart with an incomplete one.
 """
