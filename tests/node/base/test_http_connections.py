@@ -8,7 +8,6 @@ import pytest
 import trio
 
 from node.base import logs
-from node.base.http import connections as connections_module
 from node.base.http.connections import ServerConnections, accept
 from tests.waiting import fail_on_hang, until
 
@@ -102,16 +101,9 @@ async def finish(idle: trio.SocketStream, busy: trio.SocketStream, grace_s: floa
     assert await busy.receive_some() == b""
 
 
-async def test_server_that_is_cancelled_while_it_starts_returns(monkeypatch: pytest.MonkeyPatch) -> None:
-    server = trio.CancelScope()
-    run_nursery = connections_module._shielded_nursery
-
-    async def cancel_first(task_status: trio.TaskStatus[trio.Nursery]) -> None:
+async def test_server_that_is_cancelled_while_it_starts_returns() -> None:
+    with trio.CancelScope() as server:
         server.cancel()
-        await run_nursery(task_status)
-
-    monkeypatch.setattr(connections_module, "_shielded_nursery", cancel_first)
-    with server:
         async with ServerConnections(trio.SocketStream.aclose, 60.0, 1.0, logs.get("test")).accept_from([]):
             await trio.sleep_forever()
     assert server.cancelled_caught
