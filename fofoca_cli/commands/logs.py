@@ -26,6 +26,7 @@ from fofoca_cli.task_output import Stream, copy_if_short, follow_with_retries
 from fofoca_cli.timed_output import Printer, TimedStream, follow, print_existing
 from fofoca_cli.wholes import checked, this_run_option
 from node.base.errors import AgentUnreachable, ApiProblem, InvalidValue
+from node.base.log_streams import STREAMS
 from node.base.notation.task_ranges import format_ranges
 from node.base.notation.timestamps import parse_since
 from node.base.plain_text import printable
@@ -83,12 +84,13 @@ def logs(
 ) -> None:
     """Print the output of a job, workflow, service or site.
 
-    For a job, stdout is printed before stderr, from each task's newest run. If there are several tasks, each line is
-    prefixed with its step and task index.
+    For a job, stdout is printed before stderr, from each task's newest run. --follow interleaves them as they arrive,
+    so add --stdout to pipe data. If there are several tasks, each line is prefixed with its step and task index.
 
     For a service, the lines of all instances are sorted by time and prefixed with the instance's job ID. --follow
     includes new instances. Lines are also sorted by time for sites (such as b:u:shop:1), and for jobs when you use
-    --tail, --since or --timestamps. If an instance was restarted, the reason and its last lines follow on stderr.
+    --tail, --since or --timestamps. A line then appears when it is complete, with the time of its start. If an instance
+    was restarted, the reason and its last lines follow on stderr.
 
     If a task ran more than once, the command prints the newest attempt that wrote any output. --follow includes later
     attempts. If some output is no longer stored, the command reports it on stderr and exits with code 74.
@@ -443,7 +445,8 @@ def _print_raw(options: LogOptions, sources: Sequence[Source]) -> bool:
     streams = [
         Stream(options.agents, job, index, name, bool(label), label=label, attempt=selected_attempt, alone=alone)
         for job, index, label in sources
-        for name in options.outputs
+        # A prefixed line must have the text of only one stream.
+        for name in (STREAMS if label and "both" in options.outputs else options.outputs)
     ]
     for stream in streams:
         stream.others = streams

@@ -85,6 +85,17 @@ def test_follow_stops_when_task_finishes(fofoca: Callable[..., Any], one_task: A
     assert fofoca("logs", "-f", "1").out == "ab"
 
 
+def test_following_keeps_stderr_out_of_the_prefixed_lines_of_stdout(fofoca: Callable[..., Any], agent: Any) -> None:
+    agent.prepare(
+        "GET", "/v1/jobs/1", {"id": 1, "runs": [], "state": "succeeded", "tasks": [{"index": 3}, {"index": 4}]}
+    )
+    first_poll = [piece(b"abc", 3, False), piece(b"WARN\n", 5, True), piece(b"out", 3, True), piece(b"err\n", 4, True)]
+    agent.prepare("GET", "/v1/jobs/1/logs", *first_poll, piece(b"def\n", 7, True))
+    assert sorted(fofoca("logs", "-f", "1").out.splitlines()) == ["[3] WARN", "[3] abcdef", "[4] err", "[4] out"]
+    streams = [given["stream"] for _, path, given in agent.requests if path.endswith("logs")]
+    assert streams == ["stdout", "stderr", "stdout", "stderr", "stdout"]
+
+
 def test_single_array_task_is_requested_directly(fofoca: Callable[..., Any], agent: Any) -> None:
     agent.prepare("GET", "/v1/jobs/1.3", {"id": 1, "runs": [], "tasks": [{"index": 3}]})
     agent.prepare("GET", "/v1/jobs/1/logs", piece(b"x", 1, True))
